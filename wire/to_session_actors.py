@@ -5,14 +5,16 @@ from typing import Annotated, Any, Final, NamedTuple
 
 from msgspec import Meta
 
+from trilogue.wire.batches import Batch, ReaderBatch
 from trilogue.wire.messages import Addresses, Count, Message, Ordinal, Positive, Request, Right
+from trilogue.wire.pattern_pages import PageQueryFields, PatternPageFields
 from trilogue.wire.to_clients import Question
 
 SIGNAL_BYTES_MAX: Final = 1024
 CONCURRENCY_MAX: Final = 1_000_000
 
-type RunsOrFirst = list[Any] | int
-"""Runs in seq order (``records``), or the first available seq if the first requested message was trimmed."""
+type HistoryPage = ReaderBatch | int | None
+"""Consecutive messages of one session, or its first available seq if the first requested one was trimmed, or nothing."""
 type LogMark = tuple[Count, Count]  # `Mark` in ``marks``
 type SeqsAtTime = list[tuple[int, int, int]]
 """Each session's first available seq, the seq of its first message at or after a time (or else the next seq), and its last."""
@@ -27,34 +29,31 @@ type MutationResultFields = tuple[int, int, int, int, PropertiesFields, tuple[in
 type PlacedMessages = Sequence[tuple[str, int, bytes | None, bytes]]
 type PlacementFields = tuple[str, str, int, int, PlacedMessages, tuple[PropertiesFields, list[str]] | None]
 type CopyFields = tuple[str, int, int, PlacedMessages, list[str | None], bytes, str, int]
-type _ChangePosition = tuple[Ordinal, Ordinal, Ordinal, Ordinal, Ordinal]
-type PageQueryFields = tuple[
-    tuple[Ordinal, Ordinal], Sequence[Sequence[str]], Ordinal, _ChangePosition | None, tuple[Count, Count] | None
-]
 
 # ---------------------------------------------------------------- writing
 
 
 class Submit(Message, tag=21):
-    """Store these runs. Each has its own check of rights, and is ACKED or REFUSED.
+    """Store the messages of a stream (``streams``). The response is ACKED or REFUSED, with the same `id`.
 
-    A run is [session, sender_id, first_n, [sent_at_us …], [body …]], or a mixed run (``mixed_runs``). Three items may follow:
-    [key or None …] or None, [packed headers …] or None, and a predecessor [sender_id, n] that the session must have already.
+    The batch's `ns` ascend. Its `origins`, `seqs` and `stored_at_us` are ignored. Each row has its own check of rights.
+    Without a `secret`, nothing is stored: the response only says which rows the log has, under their own `origins` and `ns`.
     """
 
     right = Right.NONE
-    runs: list[Any]
-
-
-class GiveUp(Message, tag=22):
-    """These (session, sender_id, n) were abandoned. Each is checked like a run, skipped, and ACKED with seq 0."""
-
-    right = Right.NONE
-    numbers: list[tuple[str, str, Positive]]
+    id: int
+    batch: Batch
+    secret: str  # The stream's id is its digest (`stream_id_of`), so a reader of that id cannot write to the stream.
+    after: Ordinal = 0  # A number of the stream that the log must have reached: that of the previous message for this log.
+    given_up: Sequence[Count] = ()  # The rows that must not be stored any more. Their bodies may be empty.
 
 
 class Write(Request[tuple[int, int, int, list[Any]]], tag=91):
-    """Like SUBMIT, but returns the epoch, the copies, the machines and each `RunOutcome` (``conditional_writes``)."""
+    """Stores runs under numbers that the caller has chosen (``conditional_writes``).
+
+    Returns the epoch, the copies, the machines and each `RunOutcome`. A run is [session, sender_id, first_n, [sent_at_us …],
+    [body …]]. Two items may follow: [write id] or None, and [packed headers …].
+    """
 
     right = Right.WRITE_RUNS
     runs: list[Any]
@@ -88,7 +87,7 @@ class Bulk(Request[bool], tag=180):
 # ---------------------------------------------------------------- reading
 
 
-class History(Request[tuple[RunsOrFirst, int]], tag=23):
+class History(Request[tuple[HistoryPage, int]], tag=23):
     """Returns a page, and the session's last seq."""
 
     right = Right.READ
@@ -98,7 +97,7 @@ class History(Request[tuple[RunsOrFirst, int]], tag=23):
     size_bytes: Count | None = None  # An approximate limit, or `NO_BODIES`
 
 
-class Newest(Request[tuple[RunsOrFirst, int]], tag=24):
+class Newest(Request[tuple[HistoryPage, int]], tag=24):
     right = Right.READ
     session: str
     last: int
@@ -147,11 +146,11 @@ class Seek(Request[tuple[int, SeqsAtTime]], tag=114):
     with_gone: bool
 
 
-class Follow(Request[list[Any]], tag=118):
-    """A pattern reader's long poll. Returns the last committed frame with records, and a page (``pattern_pages``).
+class Follow(Request[tuple[int, PatternPageFields | None, LogMark | None, int]], tag=118):
+    """A pattern reader's long poll. Returns the last committed frame with records, a page, a mark, and the log time.
 
-    The page is None if the reader must ask a store. If `known` is given, it is checked, and the reply ends with the mark of the
-    last committed frame. Otherwise the reply to a query of size 0 ends with the log time.
+    The page is None if the reader must ask a store, or has asked for 0 bytes. If `known` is given, it is checked, and the mark
+    is that of the last committed frame.
     """
 
     right = Right.READ_SOME
@@ -218,7 +217,7 @@ class Await(Message, tag=102):
         return (session for session, _, _ in self.calls)
 
 
-class OwnCall(Request[bytes | tuple[RunsOrFirst, int] | dict[str, Any] | None], tag=110):
+class OwnCall(Request[bytes | tuple[HistoryPage, int] | dict[str, Any] | None], tag=110):
     """Returns the call's body, or with a `group`, a HISTORY of its events. It is None unless the call is the token's own.
 
     With a `limit` of None, it returns the call's `Standing` as a map, which a token that may read the actor gets for any call.

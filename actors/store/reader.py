@@ -1,27 +1,30 @@
-"""Serves a store's reads in a dedicated thread: frames, runs, session states, and the originals of retried messages.
+"""Serves a store's reads in a dedicated thread: frames, pages, session states, and the originals of retried messages.
 
-The same thread maintains the indexes and compacts the journal. Rules:
+All returned data is verified by its CRC. The same thread maintains the indexes and compacts the journal.
 
-1. Only this thread uses the indexes. A frame is indexed once the store, or a requesting writer, knows that it is committed.
-2. All returned data is verified by CRC after it is read.
-3. A partition is indexed only if the store has its log from frame 1. With an incomplete log, the store could wrongly report
-   that a session does not exist, so index queries fail with `Unavailable`. Individual frames are always served.
-4. The indexes are updated in the background (``pacing``), so that a takeover need not wait for them. While the store is
-   writing, it indexes only the partitions whose next writer would query this store first. (Indexing on all three stores would
-   add 80 µs of latency when messages are sent one at a time.) If a request needs an index that is far behind, the request is
-   refused as retryable. The index then catches up immediately.
-5. An index that lags by more than one journal segment is updated even while the store is writing, because the space of trimmed
-   messages cannot be freed until the trims are indexed.
-6. Closed segments are summarised (``journal.summary``) even while indexes lag, because a restart must read every segment that
-   has no summary. Only the newest one waits while the store is writing, because summarising drops the cached pages that its
-   readers need. Closed segments are compacted in small steps (``compactor``): when there is no other work or the store
-   is pressed (``backlog``), and otherwise in every `COMPACTS_EVERY_SLICES`-th step. So a busy store still frees its disk.
-7. `found_bad` is called in this thread for each unreadable frame, so that the frame is backfilled.
-8. All other reads of the journal also run in this thread, because compaction moves frames in this thread.
-9. At most `records_pages_at_once_max` pages of records are in flight. A client gets no new page until it has read its previous
-   page.
-10. An index that has met removed records answers only once it has the later records that restate them (``format.folds``).
-11. A read is skipped if its asker has disconnected, or if it has waited for this thread until its request has timed out.
+- *One thread.* Only this thread uses the indexes. A frame is indexed once the store, or a requesting writer, knows that it is
+  committed.
+- *Whole logs.* A partition is indexed only if the store has its log from frame 1. With an incomplete log, the store could
+  wrongly report that a session does not exist, so index queries fail with `Unavailable`. Individual frames are always served.
+- *Warm indexes.* The indexes are updated in the background (``pacing``), so that a takeover need not wait for them. While the
+  store is writing, it indexes only the partitions whose next writer would query this store first. (Indexing on all three stores
+  would add 80 µs of latency when messages are sent one at a time.) If a request needs an index that is far behind, the request
+  is refused as retryable. The index then catches up immediately.
+- *Lagging indexes.* An index that lags by more than one journal segment is updated even while the store is writing, because the
+  space of trimmed messages cannot be freed until the trims are indexed.
+- *Summaries and compaction.* Closed segments are summarised (``journal.summary``) even while indexes lag, because a restart
+  must read every segment that has no summary. Only the newest one waits while the store is writing, because summarising drops
+  the cached pages that its readers need. Closed segments are compacted in small steps (``compactor``): when there is no other
+  work or the store is pressed (``backlog``), and otherwise in every `COMPACTS_EVERY_SLICES`-th step. So a busy store still
+  frees its disk.
+- *Bad frames.* `found_bad` is called in this thread for each unreadable frame, so that the frame is backfilled.
+- *Moving frames.* All other reads of the journal also run in this thread, because compaction moves frames in this thread.
+- *Pages in flight.* At most `records_pages_at_once_max` bulk pages are in flight. A client gets no new page until it has
+  read its previous page.
+- *Restated records.* An index that has met removed records answers only once it has the later records that restate them
+  (``format.folds``).
+- *Abandoned reads.* A read is skipped if its asker has disconnected, or if it has waited for this thread until its request has
+  timed out.
 """
 
 import asyncio
@@ -36,21 +39,20 @@ from time import monotonic
 from typing import Any
 
 from trilogue import wire
-from trilogue.actors.index.authors import sent_by
 from trilogue.actors.index.call_keys import CallKeys
 from trilogue.actors.index.disk_index import DiskIndexDamaged
-from trilogue.actors.index.entries import RecordLocation, sender_crc
+from trilogue.actors.index.entries import RecordLocation
 from trilogue.actors.index.fold_search import FoldSearch
-from trilogue.actors.index.key_pages import valid_keys
 from trilogue.actors.index.manager import IndexManager
 from trilogue.actors.index.partition import SEQ_END, PartitionIndex, ReadRecord
-from trilogue.actors.index.search import find_times, list_sessions
+from trilogue.actors.index.search import fact_of, list_names, sent_by, valid_keys
 from trilogue.actors.journal.control_records import Position
 from trilogue.actors.journal.journal import Journal
 from trilogue.actors.net.connection import Connection
+from trilogue.actors.protocol.delivery.excerpts import ExcerptCache
 from trilogue.actors.protocol.delivery.pattern_pages import PageBuilder, PageQuery
-from trilogue.actors.protocol.delivery.slotted_runs import SlottedCache
 from trilogue.actors.protocol.errors import Corrupt, ProtocolError, Unavailable
+from trilogue.actors.protocol.format.blocks import reader_batch_of
 from trilogue.actors.protocol.format.compacted_frame import find_record
 from trilogue.actors.protocol.format.records import NO_BODIES, Numbered, Run
 from trilogue.actors.protocol.format.spans import Link, last_index_of
@@ -76,7 +78,7 @@ SLICE_S = 0.002
 ASKED_SLICE_S = 0.25
 """A request waits at most this long for a lagging index to catch up. It is then refused, and may be retried."""
 STATES_SLICE_S = 0.05
-"""The maximum time that one request may spend looking up sessions (70 µs each) or reading records. When the time is up, the
+"""The maximum time that one request may spend looking up sessions or reading records. When the time is up, the
 response is cut short."""
 FOLDS_SLICE_S = 0.02
 COMPACTS_EVERY_SLICES = 16
@@ -115,7 +117,7 @@ class StoreReader:
         self._slices = count(1)
         self._turns: dict[int, int] = {}  # partition -> the turn in which it was last indexed; the lowest goes next
         self._ahead: dict[int, ReadAhead] = {}
-        self._slotted = SlottedCache()
+        self._excerpts = ExcerptCache()
         self._expired: dict[tuple[int, int], RetentionSearch] = {}  # by (partition, position of the retention rule)
         self._summary: Iterator[None] | None = None  # The job that is summarising segment `_summarised`.
         self._summarised = 0  # All segments before this one have a summary.
@@ -173,48 +175,31 @@ class StoreReader:
         """Serve a read that needs only the index and its records."""
         page_bytes, most = self._limits.history_bytes_max, self._limits.records_sessions_max
         match request:
-            case wire.Runs(session, after, limit, size) if size == NO_BODIES:
-                return index.runs_without_bodies(session, after, limit, page_bytes, read)
-            case wire.Runs(session, after, limit, size):
-                return index.runs(session, after, limit, min(size, page_bytes), read)
-            case wire.Pages(wanted):
-                return self._pages_of(wanted, index, read)
-            case wire.Records(ranges):
-                return index.records(ranges, _size_and_time_limit(page_bytes), read)
+            case wire.Pages(wanted, is_bulk):
+                return self._pages_of(wanted, page_bytes if is_bulk else PAGES_BYTES_TARGET, index, read)
             case wire.CatchUp(sessions, afters, messages, size):
                 return catch_up(index, self._records(request.partition), sessions, afters, messages, min(size, page_bytes))
-            case wire.Recall(session, sender_id, first_n, last_n):
-                return index.recall(session, sender_id, first_n, last_n, read, page_bytes)
             case wire.Recalls(recalled):
                 return self._recall_many(recalled, index, read)
             case wire.Old(before_us, size, rule):
                 return self._old(index, request.upto, before_us, size, [*rule])
-            case wire.Sessions(above):
-                return index.sessions(above, most, _size_and_time_limit(most))
             case wire.Edits(session, revision, frame):
                 may_continue = _size_and_time_limit(self._limits.page_bytes_max)
                 return index.edits((session, min(revision, SEQ_END)), frame, may_continue, read)
             case wire.Origin():
                 return origin_of(index)
-            case wire.Names(pattern, prefix, readable, start, size):
-                names = NameFilter(pattern, prefix, None if readable is None else tuple(readable))
-                return list_sessions(index, names, start, size, _size_and_time_limit(most), read)
-            case wire.Known(start, size):
-                return index.known_names(start, min(size, most))
-            case wire.WithProperties(start, size):
-                return index.names_with_properties(start, min(size, most))
+            case wire.Names(among, start, size, (pattern, prefix, readable)):
+                selection = NameFilter(pattern, prefix, None if readable is None else tuple(readable))
+                wanted_names = selection if among is wire.Among.EXISTING else None
+                return list_names(index, among, wanted_names, start, min(size, most), _size_and_time_limit(most))
             case wire.Keys(session, key, now_us):
                 return valid_keys(index, (session, key), now_us, self._limits, _size_and_time_limit(most), read)
-            case wire.Times(sessions, time_us, with_gone):
-                return find_times(index, sessions, time_us, with_gone, _size_and_time_limit(most), read)
-            case wire.Deleted(sessions):
-                return [*map(index.deleted_upto, _within_time_slice(sessions))]
-            case wire.Bounds(sessions):
-                return [[index.first_available(one), index.last_seq(one)] for one in _within_time_slice(sessions)]
+            case wire.Facts(sessions, facts, point):
+                return [
+                    [fact_of(index, one, fact, point, request.upto) for fact in facts] for one in _within_time_slice(sessions)
+                ]
             case wire.SentBy(session, sender, after):
                 return sent_by(index, session, sender, min(after, SEQ_END), _size_and_time_limit(most), read)
-            case wire.HeadsAt(sessions, frame):
-                return [index.head_at(one, max(0, min(frame, request.upto))) for one in _within_time_slice(sessions)]
         raise ProtocolError(f"a store's reader does not serve {request.label()}")
 
     def _erase_now(self, partition: int, upto: int, segments: list[int] | None) -> list[int] | None:
@@ -236,7 +221,7 @@ class StoreReader:
         return left
 
     def keep_warm(self, partition: int, warm: bool) -> None:
-        """Record whether this store is the first that the partition's next writer would query (rule 4)."""
+        """Record whether this store is the first that the partition's next writer would query."""
         if warm:
             self._warm.add(partition)
         else:
@@ -272,7 +257,7 @@ class StoreReader:
                 self._indexes.drop(log)
 
     async def keep_up(self) -> None:
-        """Run background work in an endless loop to keep the indexes up to date (rule 4)."""
+        """Run background work in an endless loop to keep the indexes up to date."""
         self._loop = asyncio.get_running_loop()
         clock = self._loop.time
         pacing = Pacing(clock())
@@ -379,7 +364,7 @@ class StoreReader:
         return 0
 
     def _check_held(self, partition: int, upto: int) -> None:
-        """Raise `Unavailable` unless the store has the log from its start up to frame `upto` (rule 3)."""
+        """Raise `Unavailable` unless the store has the log from its start up to frame `upto`."""
         places = self._places.get(partition)
         if places is not None and places.base != 1:
             raise Unavailable(f"this store holds partition {partition} from frame {places.base} on only: ask another store")
@@ -401,7 +386,7 @@ class StoreReader:
             raise Unavailable(f"this store is rebuilding its index of partition {partition}: ask again") from damage
 
     def _advance_until_whole(self, partition: int, deadline: float) -> bool:
-        """Index the committed frames that restate removed records (rule 10). Return False if the deadline came first."""
+        """Index the committed frames that restate removed records. Return False if the deadline came first."""
         index = self._indexes.of(partition)
         while index.recent.whole_from > index.upto:
             upto = min(index.recent.whole_from, self._held.committed_upto(partition), self._places[partition].last_index)
@@ -444,7 +429,7 @@ class StoreReader:
             with contextlib.suppress(Corrupt):
                 return self._journal.read_part(position, place.offset, place.size, place.crc)
         frame = self._frame(partition, place.frame_index)  # The frame is damaged, or compaction moved its records.
-        record = find_record(frame, session, place.sender, place.first_n, sender_crc)
+        record = find_record(frame, session, place.sender_id, place.first_n)
         if record is None:
             raise DiskIndexDamaged(f"frame {place.frame_index} does not match the index entry of session {session!r}")
         return record
@@ -454,7 +439,8 @@ class StoreReader:
         limits = self._limits
         now_us = max(now_us, index.recent.last_stored_at_us)
         renew = partial(CallKeys(index, read).renew, now_us=now_us, limits=limits)
-        return index.states(_within_time_slice(asked), limits.senders_answered_max, limits.history_bytes_max, renew)
+        deadline = monotonic() + STATES_SLICE_S
+        return index.states(asked, limits.senders_answered_max, limits.history_bytes_max, renew, lambda: monotonic() < deadline)
 
     def _scan(self, query: PageQuery, last: int, baseline: list[int], index: PartitionIndex, read: ReadRecord) -> list[Any]:
         """Build the SCAN response."""
@@ -462,7 +448,7 @@ class StoreReader:
         deadline = monotonic() + STATES_SLICE_S
         if partition not in self._places:
             return PageBuilder(query, lambda: True).page
-        scan = PatternScan(index, read, query, baseline, lambda: monotonic() < deadline, self._slotted)
+        scan = PatternScan(index, read, query, baseline, lambda: monotonic() < deadline, self._excerpts)
         return scan.page(last, self._frames_in_order(partition, last))
 
     def _changed_sessions(self, partition: int, upto: int, above: int) -> Any:
@@ -488,19 +474,20 @@ class StoreReader:
                 break
         return found
 
-    def _pages_of(self, wanted: Sequence[Any], index: PartitionIndex, read: ReadRecord) -> list[list[Run] | int]:
-        """Build the PAGES response, which is no larger than one long page may be."""
-        pages: list[list[Run] | int] = []
-        room_bytes = self._limits.history_bytes_max
-
-        def counted(session: str, location: RecordLocation) -> bytes:
-            nonlocal room_bytes
-            room_bytes -= location.size
-            return read(session, location)
-
+    def _pages_of(
+        self, wanted: Sequence[wire.PageRange], target_bytes: int, index: PartitionIndex, read: ReadRecord
+    ) -> list[wire.HistoryPage]:
+        """Build the PAGES response. It ends with the page that reaches the target, and is no larger than one long page."""
+        pages: list[wire.HistoryPage] = []
+        used_bytes, most_bytes = 0, self._limits.history_bytes_max
         for session, after, limit, size_bytes in _within_time_slice(wanted):
-            pages.append(index.runs(session, after, limit, min(size_bytes, room_bytes), counted))
-            if room_bytes <= max(0, self._limits.history_bytes_max - PAGES_BYTES_TARGET):
+            if size_bytes == NO_BODIES:
+                runs = index.runs_without_bodies(session, after, limit, most_bytes - used_bytes)
+            else:
+                runs = index.runs(session, after, limit, min(size_bytes, most_bytes - used_bytes), read)
+            pages.append(page := runs if isinstance(runs, int) else reader_batch_of(runs) if runs else None)
+            used_bytes += page.size_bytes if isinstance(page, wire.ReaderBatch) else 0
+            if used_bytes >= min(target_bytes, most_bytes):
                 break
         return pages
 
@@ -578,7 +565,7 @@ class StoreReader:
 
 
 def read_if_awaited(read: Callable[[], Any], asker: Connection, timeout_s: float) -> Callable[[], Any]:
-    """Return a function that serves a read which has just arrived, or raises `Unavailable` under rule 11."""
+    """Return a function that serves a read which has just arrived, or raises `Unavailable` if it is abandoned."""
     deadline = monotonic() + timeout_s
 
     def checked() -> Any:

@@ -1,18 +1,18 @@
-"""Stores calls to durable actors through the outbox, and waits for their outcomes. Rules:
+"""Stores calls to durable actors through the outbox, and waits for their outcomes.
 
-1. A call is an ordinary message, so the outbox makes it count exactly once.
-2. Before the client submits a call on a connection, it declares there which actor classes it calls (LISTEN). The SessionActor
-   then sends each result without a further request.
-3. On a new connection, the client lists the acked calls that it still waits for (AWAIT). It also lists each call once when that
-   has waited for `REMIND_S`. It repeats the whole list only if the SessionActor has dropped a wait.
-4. A timeout or a cancellation only ends the wait. The call is still stored and run.
-5. A repeat with the same key and body joins its original, so that repeats add no load (``originals``).
-6. After very many calls with keys have timed out together, the next such timeouts are postponed. Otherwise the repeats could
-   occupy the event loop until they time out again, and leave it no time to send the calls and read their results.
-7. Large arguments and results travel in pieces (``large_calls``, and ``transfers`` for read-only calls).
-8. A worker writes its calls itself, and declares their classes as in rule 2 (``early_results``).
-9. A wait of `call` or `outcome` ends with `CallStalled` once its call has had a stall for `stall_patience_ms`, or at its
-   timeout if the stall `may_end` the call. Other waits go on.
+A call is an ordinary message, so the outbox makes it count exactly once. A timeout or a cancellation only ends the wait.
+
+- **Listening.** Before the client submits a call on a connection, it declares there which actor classes it calls (LISTEN). The
+  SessionActor then sends each result without a further request. A worker writes its calls itself, and declares them too.
+- **Reminders.** On a new connection, the client lists the acked calls that it still waits for (AWAIT). It also lists each call
+  once when that has waited for `REMIND_S`. It repeats the whole list only if the SessionActor has dropped a wait.
+- **Repeats.** A call with the same key and body joins its original, so that repeats add no load (``originals``).
+- **Bursts.** After very many calls with keys have timed out together, the next such timeouts are postponed. Otherwise the
+  repeats could occupy the event loop until they time out again, and leave it no time to send the calls and read their results.
+- **Stalls.** A wait of `call` or `outcome` ends with `CallStalled` once its call has had a stall for `stall_patience_ms`, or at
+  its timeout if the stall `may_end` the call. Other waits go on.
+
+Large arguments and results travel in pieces (``large_calls``, and ``transfers`` for read-only calls).
 """
 
 import asyncio
@@ -46,8 +46,9 @@ from trilogue.client.calls.stalls import StallWatchers, stalled_error
 from trilogue.client.calls.transfers import NOTICE, NOTICE_BYTES, Transfers
 from trilogue.client.connection.links import Links, PartitionLink
 from trilogue.client.connection.queries import History
-from trilogue.client.outbox.outbox import Outbox, check_size
-from trilogue.client.outbox.session_queue import SessionQueue
+from trilogue.client.outbox.bulk_input import check_size
+from trilogue.client.outbox.outbox import Outbox
+from trilogue.client.outbox.partition_flow import PartitionFlow
 from trilogue.commits.calls.call_messages import OutgoingSignal, unpack_call
 from trilogue.commits.calls.continuations import Choice, resumed_text
 from trilogue.commits.calls.large_values import LargeValue, large_value
@@ -60,7 +61,7 @@ SWEEP_GAP_S: Final = 0.02
 BURST_TIMEOUTS_MIN: Final = 256
 BURST_PAUSE_FACTOR: Final = 3
 BURST_PAUSE_S_MAX: Final = 5.0
-"""Rule 6 postpones timeouts by `BURST_PAUSE_FACTOR` times as long as the last burst has taken, up to this duration."""
+"""A burst postpones timeouts by `BURST_PAUSE_FACTOR` times as long as the last burst has taken, up to this duration."""
 AWAIT_CALLS_MAX: Final = 2_000
 """The maximum number of calls in one AWAIT message."""
 QUERY_MS_MAX: Final = 86_400_000
@@ -118,13 +119,13 @@ class _Wait:
     __slots__ = (
         "_caller",
         "began_s",
+        "flow",
         "future",
         "group",
         "is_listed",
         "is_patient",
         "is_repeat",
         "original",
-        "queue",
         "round",
         "seq",
         "session",
@@ -145,8 +146,8 @@ class _Wait:
         self.is_repeat = False
         self.is_patient = False  # True if a stall does not end it.
         self.stall: tuple[float, Stall] | None = None  # With the time at which that ends it.
-        self.is_listed = False  # True once a reminder has listed the call (rule 3).
-        self.queue: SessionQueue | None = None  # Set if this client has sent the call.
+        self.is_listed = False  # True once a reminder has listed the call.
+        self.flow: PartitionFlow | None = None  # Set if this client has sent the call.
         self.original: OriginalCall | None = None  # Set if the call has a key.
         self.round = 0  # Identifies the group of calls in which the `Pacer` counts this call's result as outstanding.
 
@@ -157,8 +158,8 @@ class _Wait:
         if self.wants_outcome:
             self.is_repeat = ack.duplicate
             self._caller.expect(self, ack.seq)
-            if self.queue is not None and self.queue.flow is not None:
-                self.round = self.queue.flow.pacer.expects_result(self._caller.loop.time())
+            if self.flow is not None:
+                self.round = self.flow.pacer.expects_result(self._caller.loop.time())
         else:
             self.future.set_result(ack)
 
@@ -197,7 +198,7 @@ class Caller:
         self._timer = Timer(self._sweep)
         self._sweep_at_s = math.inf
         self._reminded_s = 0.0
-        self._postponed_until_s = -math.inf  # See rule 6.
+        self._postponed_until_s = -math.inf  # Set by a burst.
         self._relisted_s = -math.inf  # When the awaited calls were last listed again, which omits those without a caller.
 
     async def call(
@@ -279,7 +280,7 @@ class Caller:
         return outcome
 
     def listen(self, group: str, session: str) -> Listening | None:
-        """Ask for the result of a call that is about to be written (rule 8). Return None if AWAIT must ask for it."""
+        """Ask for the result of a call that is about to be written. Return None if AWAIT must ask for it."""
         if self._links.routes.layout is None or self._outbox.rights() is not None:
             return None
         connection = self._links.link_of(session).connection
@@ -397,7 +398,7 @@ class Caller:
     # ------------------------------------------------------------------ called by the links (`ResultListener`)
 
     def opened(self, link: PartitionLink) -> None:
-        """Declare the called classes and the awaited calls on a new connection (rules 2 and 3)."""
+        """Declare the called classes and the awaited calls on a new connection."""
         if self._early is not None:  # After a restore, the seqs of these results may be used again.
             self._early.clear()
         self._send(link, wire.Listen(self._groups))
@@ -428,8 +429,8 @@ class Caller:
                     if not self.may_read(session):
                         why = f"it is another caller's, or {why}"
                     wait.future.set_exception(NoResult(f"call {seq} to {session!r} has no result: {why}"))
-                if wait.queue is not None and (flow := wait.queue.flow) is not None:
-                    flow.pacer.got_result(wait.round, has_waiting=bool(flow.waiting))
+                if (flow := wait.flow) is not None:
+                    flow.pacer.got_result(wait.round, has_waiting=flow.waiting)
 
     def stalled(self, session: str, seq: int, stall: tuple[str, str, str, bool] | None) -> None:
         """Note that a call has got or lost a stall, which ends its waits a little later, and tell the watchers."""
@@ -535,26 +536,27 @@ class Caller:
         wait = _Wait(self, group, session, timeout_s, waits)
         if key is None:
             if attachment is None:
-                wait.queue = self._outbox.enqueue(session, body, sender, wait, time_ns() // 1000, None, True)
+                wait.flow = self._outbox.enqueue(session, body, sender, wait, time_ns() // 1000, None, True)
             else:
-                wait.queue = self._outbox.enqueue_attached(attachment, session, body, sender, wait, time_ns() // 1000, None)
+                wait.flow = self._outbox.enqueue_attached(attachment, session, body, sender, wait, time_ns() // 1000, None)
             return wait
         identity = CallIdentity(group, session, sender, key, body_in(body))
-        original = self.originals.find(identity)
+        original = self.originals.find(identity, self._outbox.refusals)
         has_joined = original is not None
         if original is None:
             # JSON comes from other programs, which may get the result elsewhere and then expect the key to be free.
             original = OriginalCall(self.originals, identity, keeps_outcome=method is not None)
             if attachment is None:
-                original.queue = self._outbox.enqueue(session, body, sender, original, time_ns() // 1000, key, True)
+                original.flow = self._outbox.enqueue(session, body, sender, original, time_ns() // 1000, key, True)
             else:
-                original.queue = self._outbox.enqueue_attached(
+                original.flow = self._outbox.enqueue_attached(
                     attachment, session, body, sender, original, time_ns() // 1000, key
                 )
+            original.ticket = self._outbox.last_ticket
             original.requested_s = wait.began_s if waits else -math.inf
             self.originals.calls[identity] = original
         wait.original = original
-        wait.queue = original.queue
+        wait.flow = original.flow
         if original.ack is None:
             original.waits[wait] = has_joined
         else:
@@ -562,7 +564,7 @@ class Caller:
         return wait
 
     def _declare(self, group: str, session: str) -> None:
-        """Apply rule 2 to the class of this actor."""
+        """Listen for the results of this actor's class."""
         if self._groups.get(name := session.partition("/")[0]) != group:
             if self._early is not None and name in self._groups:  # A call that is on its way may now count for that group.
                 self._early.clear()
@@ -580,7 +582,7 @@ class Caller:
             wait.future.set_result(original.outcome if wait.wants_outcome else ack._replace(duplicate=True))
             return
         wait.set_result(ack)
-        # No reminder of rule 3 covers a call whose callers each wait only briefly.
+        # No reminder covers a call whose callers each wait only briefly.
         if original.requested_s <= max(self._relisted_s, wait.began_s - REMIND_S):
             original.requested_s = self.loop.time()
             self._request(self._links.link_of(wait.session), wait)
@@ -620,7 +622,7 @@ class Caller:
         return response
 
     def _sweep(self) -> None:
-        """Fail the waits that have timed out, and repeat AWAIT (rule 3). One shared timer is cheaper than one per call."""
+        """Fail the waits that have timed out, and send the reminders. One shared timer is cheaper than one per call."""
         now_s = self.loop.time() + 0.001  # uvloop's timers have a resolution of 1 ms
         if now_s - self._reminded_s >= REMIND_S:
             self._reminded_s = now_s

@@ -1,23 +1,24 @@
 """The connections to the partitions' SessionActors, and the requests that are sent over them.
 
 A *link* is one partition's connection, which is reopened whenever it is lost. It carries the client's messages to the writer,
-and delivered messages back to subscribers. Rules:
+and delivered messages back to subscribers.
 
-1. A link has at most one connection and one connection attempt. It ignores messages from an older connection.
-2. When its connection is lost, the link looks up the partition's writer at once, and then again with backoff. It connects as
-   soon as it learns of a newer writer. Another process may now listen at the old address, so the link retries that address only
-   if no newer writer appears for a while. A hanging connection attempt is abandoned when the partition has moved.
-3. A quiet connection is pinged, and is closed if there is no reply. This takes at most 6 s while a response is due, and at most
-   14 s on an idle connection. The timer restarts if this process was itself stopped or busy. A SessionActor that is too busy
-   to read the ping sends acks without runs instead.
-4. While a response is due and nothing arrives, the link looks up the partition's writer every 300 ms. If the partition has
-   moved, the link closes the connection. While the SessionActor reports that it is waiting for a store, the link also looks up
-   the writer with each ping. The first look-up comes later if recent responses were slow (``protocol.timing.response_time``).
-5. A request is retried, at a new address if needed, until its deadline. A permanent refusal is raised immediately. An open
-   connection loses nothing, so a request is repeated there only after a refusal, and not because its response is slow.
-6. A client that has never reached the system still accepts messages. They wait until the partitions are known.
-7. A link belongs to one log (``protocol.layout``). A division ends all links, and moves the pending messages to new ones. A
-   request for a session follows it there. A request for a log, or under a given layout, raises `Divided` instead.
+- A link has at most one connection and one connection attempt. It ignores messages from an older connection.
+- *Reconnecting.* When its connection is lost, the link looks up the partition's writer at once, and then again with backoff. It
+  connects as soon as it learns of a newer writer. Another process may now listen at the old address, so the link retries that
+  address only if no newer writer appears for a while. A hanging connection attempt is abandoned when the partition has moved.
+- *Pings.* A quiet connection is pinged, and is closed if there is no reply. This takes at most 6 s while a response is due, and
+  at most 14 s on an idle connection. The timer restarts if this process was itself stopped or busy. A SessionActor that is too
+  busy to read the ping sends empty acks instead.
+- *Look-ups.* While a response is due and nothing arrives, the link looks up the partition's writer every 300 ms. If the
+  partition has moved, the link closes the connection. While the SessionActor reports that it is waiting for a store, the link
+  also looks up the writer with each ping. The first look-up comes later if recent responses were slow
+  (``protocol.timing.response_time``).
+- *Requests.* A request is retried, at a new address if needed, until its deadline. A permanent refusal is raised immediately.
+  An open connection loses nothing, so a request is repeated there only after a refusal, and not because its response is slow.
+- A client that has never reached the system still accepts messages. They wait until the partitions are known.
+- *Divisions.* A link belongs to one log (``protocol.layout``). A division ends all links, and moves the pending messages to new
+  ones. A request for a session follows it there. A request for a log, or under a given layout, raises `Divided` instead.
 """
 
 import asyncio
@@ -26,18 +27,15 @@ import math
 import random
 from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from itertools import groupby
-from operator import attrgetter, itemgetter
+from operator import attrgetter
 from typing import Any, NamedTuple, Protocol
-
-import msgpack
 
 from trilogue import wire
 from trilogue.actors.net.connection import Connection, Refused
 from trilogue.actors.net.framing import pack_large
 from trilogue.actors.net.request_strategies import retry_until
-from trilogue.actors.protocol.delivery.fan_out import cost_bytes
+from trilogue.actors.protocol.delivery.fan_out import cost_bytes, cost_of_messages
 from trilogue.actors.protocol.errors import ProtocolError, TrilogueError, Unavailable
-from trilogue.actors.protocol.format.records import EDITS, SESSION, Run, messages_of, run_of
 from trilogue.actors.protocol.format.refusals import error_of, has_moved, is_final
 from trilogue.actors.protocol.layout import Layout, partition_number
 from trilogue.actors.protocol.messages import Message
@@ -49,7 +47,7 @@ from trilogue.client.connection.routes import Divided, Route, Routes
 from trilogue.client.connection.state import ClientStateTracker
 from trilogue.client.outbox.outbox import Outbox
 from trilogue.client.outbox.partition_flow import PartitionFlow
-from trilogue.client.outbox.session_queue import SessionQueue
+from trilogue.client.pages.message_page import MessagePage
 
 logger = logging.getLogger(__name__)
 
@@ -60,56 +58,36 @@ type Read[Value, Result] = Callable[[Value], Result]
 
 
 class Delivery(NamedTuple):
-    """Message runs of one session that a SessionActor has delivered. They are unpacked once and shared by all subscribers."""
+    """Consecutive messages of one session that a SessionActor has delivered. All its subscribers share the list."""
 
     session: str
-    first_seq: int
-    last_seq: int
-    dense: bool  # True if the runs' seqs are consecutive.
-    runs: list[Run]
-    messages: list[Message]  # Shared by all readers, and must not be modified.
+    messages: list[Message]
     size_bytes: int  # The number of bytes charged to a subscription's flow-control credit.
 
 
-def runs_of(session: str, raw: Any) -> list[Run]:
-    """Parse the runs of a response. Raises `ValueError` or `TypeError` if they are malformed or of another session."""
-    runs = [*map(run_of, raw)]
-    for run in runs:
-        shape = run.kind in EDITS and run.session == session and type(run.first_seq) is int and run.first_seq > 0
-        if not shape or not run.bodies or len(run.bodies) != len(run.sent_at_us):
-            raise ValueError("a run is malformed, or belongs to another session")
-    return runs
+def delivery_of(batch: wire.ReaderBatch) -> Delivery:
+    """Convert the batch of a DELIVER message. Raises `ValueError` if it is malformed."""
+    batch.check_page(session := batch.session)
+    return Delivery(session, MessagePage([batch]).messages(), cost_bytes(batch))
 
 
-def delivery_of(raw: Any) -> Delivery:
-    """Parse the runs of a DELIVER message. Raises `ValueError`, `TypeError` or `IndexError` if they are malformed."""
-    session = raw[0][1]  # `Run.session` of the first run. Unpacking the run would slow each delivery by 2 %.
-    runs = runs_of(session, raw)
-    messages: list[Message] = []
-    first_seq = next_seq = runs[0].first_seq
-    dense = True
-    size = 0
-    for run in runs:
-        dense = dense and run.first_seq == next_seq
-        next_seq = run.first_seq + len(run.bodies)
-        messages += messages_of(run)
-        size += cost_bytes(run)
-    return Delivery(session, first_seq, next_seq - 1, dense, runs, messages, size)
-
-
-def deliveries_of(packed: bytes) -> list[Delivery]:
-    """Parse the runs of a DELIVER_BATCH message, with the errors of `delivery_of`."""
-    return [delivery_of([*raw]) for _, raw in groupby(msgpack.unpackb(packed), itemgetter(SESSION))]
+def deliveries_of(batch: wire.ReaderBatch) -> list[Delivery]:
+    """Like `delivery_of`, for a DELIVER_BATCH message."""
+    batch.check()
+    deliveries = []
+    for session, own in groupby(MessagePage([batch]).messages(), attrgetter("session")):
+        messages = [*own]
+        if len(messages) > 1 and [one.seq for one in messages] != [*range(messages[0].seq, messages[-1].seq + 1)]:
+            raise ValueError(f"a delivery of session {session!r} has a gap")
+        deliveries.append(Delivery(session, messages, cost_of_messages(messages)))
+    return deliveries
 
 
 class DeliveryListener(Protocol):
     """The callbacks through which a link notifies a subscription."""
 
     def delivered(self, delivery: Delivery) -> None:
-        """Handle newly committed message runs. Other subscribers may get the same `Delivery` object."""
-
-    def delivered_batch(self, packed: bytes) -> None:
-        """Handle a packed array with runs of many sessions, which `deliveries_of` parses."""
+        """Handle newly committed messages. Other subscribers may get the same `Delivery` object."""
 
     def ended(self, code: int, text: str, *gone: Any) -> None:
         """Handle the end of the subscription. If `code` is TRIMMED, `gone` has the session and its first available seq."""
@@ -172,7 +150,7 @@ class PartitionLink:
         self._readable = asyncio.Event()
         self._end: TrilogueError | None = None  # Set when the client is closed, or the log has ended.
         self._draining = False
-        # Detection of unresponsive connections (rules 3 and 4).
+        # Detection of unresponsive connections.
         self._heard_at = self._pinged_at = 0.0
         self._retry_at = 0.0  # When to check next for messages that must be resent.
         self._check_at = 0.0  # When the timer fires.
@@ -200,28 +178,22 @@ class PartitionLink:
                     self._draining = True
                     self._tasks.spawn(self._pump_when_drained(connection), "trilogue-drain")
                 break
-            taken = flow.take(self._loop.time())
-            if taken is None:
+            if (submit := flow.take(self._loop.time())) is None:
                 break
-            runs, given_up = taken
-            if runs:
-                connection.send_packed(pack_large(wire.Submit(runs)))
-            if given_up:
-                connection.send(wire.GiveUp([*map(tuple, given_up)]))
+            connection.send_packed(pack_large(submit))
             if self._window.is_on:  # The other partitions get their turns first.
                 break
         if not self._is_watched:
             self._watch()
 
-    def _submit_now(self, queue: SessionQueue) -> bool:
+    def _submit_now(self) -> bool:
         """Submit the client's only pending message directly. Return False if it must take the normal path through `pump`."""
         connection = self.connection
         if connection is None or not connection.writable:
             return False
-        runs = self.flow.take_alone(queue, self._loop.time())
-        if runs is None:
+        if (submit := self.flow.take_alone(self._loop.time())) is None:
             return False
-        connection.send(wire.Submit(runs))
+        connection.send(submit)
         if not self._is_watched:
             self._watch()
         return True
@@ -410,7 +382,7 @@ class PartitionLink:
                 lost_at = self._loop.time()
 
     async def _next_route(self, lost_at: float) -> Route | None:
-        """Return the route to connect to, or None if the only known writer is the one that was just lost (rule 2)."""
+        """Return the route to connect to, or None if the only known writer is the one that was just lost."""
         if self._routes.writers.get(self.log) in (None, self._route):
             await self._routes.refresh()
         route = self._routes.writers.get(self.log)
@@ -496,8 +468,7 @@ class PartitionLink:
         now = self._heard_at = self._loop.time()
         try:
             if type(message) is wire.Acked:  # The hot paths avoid `match`.
-                self.flow.pacer.pace_s = message.pace_us / 1_000_000
-                self.flow.acked(now, message.epoch, message.copies, message.runs, message.machines)
+                self.flow.acked(now, message)
                 self._proven = True
                 if self._window.is_on:
                     self._links.pump()
@@ -512,20 +483,21 @@ class PartitionLink:
 
     def _dispatch(self, connection: Connection, message: wire.Message) -> None:
         match message:
-            case wire.Deliver(numbers, raw):
+            case wire.Deliver(numbers, batch):
                 if readers := [reader for reader in map(self.readers.get, numbers) if reader is not None]:
                     self._proven = True
-                    delivery = delivery_of(raw)
+                    delivery = delivery_of(batch)
                     for reader in readers:
                         reader.delivered(delivery)
-            case wire.DeliverBatch(number, packed):
-                if number in self.readers:
-                    self._proven = True
-                    self.readers[number].delivered_batch(packed)
+            case wire.DeliverBatch(number, batch):
+                for delivery in deliveries_of(batch):
+                    if number in self.readers:
+                        self._proven = True
+                        self.readers[number].delivered(delivery)
             case wire.Asked() if self.on_asked is not None:
                 self.on_asked(connection, message)
-            case wire.Refused(epoch, runs):
-                if self.flow.refused(self._heard_at, epoch, runs):
+            case wire.Refused():
+                if self.flow.refused(self._heard_at, message):
                     self.leave(connection, f"{connection.peer} does not have partition {self.partition} any more")
                 self.pump()
             case wire.Ended(number, code, text, trimmed):
@@ -624,7 +596,7 @@ class PartitionLink:
         self._is_watched = False
         if connection is None:
             return
-        if now - self._check_at > self._tick_s:  # This process was stopped or busy, so restart the timeout (rule 3).
+        if now - self._check_at > self._tick_s:  # This process was stopped or busy, so restart the timeout.
             self._heard_at = now
             self._pinged_at = 0.0
         if self._is_pinged:
@@ -811,7 +783,7 @@ class Links:
         """Retry a request until `read` accepts the response, and return the result of `read`.
 
         The request goes to the SessionActor of `where`, which is a session or a log. Pass `deadline` to keep the deadline of
-        earlier attempts. Pass `layout` if the request is valid only under that layout (rule 7).
+        earlier attempts. Pass `layout` if the request is valid only under that layout.
         """
         deadline = deadline or self.deadline()
 
@@ -896,7 +868,6 @@ class Links:
         self.pump()
 
     def _divide(self, layout: Layout) -> None:
-        """Apply rule 7."""
         if self._end is not None:
             return
         ended, self._links = self._links, {}

@@ -1,9 +1,10 @@
-"""Keeps the failures of posted messages until the program has seen them. Pure. Rules:
+"""Keeps the failures of posted messages until the program has seen them. Pure.
 
-1. A failure is *seen* once the program has retrieved the error from the message's future, or `take` has returned it. A
-   cancelled future, and a message of a previous process, can report nothing, so only `take` can.
-2. The caller of an actor's method always waits, and has been told if the outcome is unknown, so its failure is not kept.
-3. Memory is bounded by the futures that the program itself keeps: `sweep` drops the others, and keeps only their number.
+A failure is *seen* once the program has retrieved the error from the message's future, or `take` has returned it. A cancelled
+future, and a message of a previous process, can report nothing, so only `take` can. The failure of a call to an actor is not
+kept, because its caller always waits, and has been told if the outcome is unknown.
+
+Memory is bounded by the futures that the program itself keeps: `sweep` drops the others, and keeps only their number.
 """
 
 import asyncio
@@ -16,7 +17,7 @@ from typing import Any, Final
 
 from trilogue.actors.protocol.errors import counted
 from trilogue.client.outbox.bulk_posts import BulkPost, Waiter, future_of
-from trilogue.client.outbox.session_queue import PendingMessage
+from trilogue.client.outbox.parcels import PendingMessage
 from trilogue.client.outbox.thread_future import ThreadFuture
 
 logger = logging.getLogger(__name__)
@@ -101,9 +102,7 @@ class PostFailures:
 
     def fail(self, message: PendingMessage, error: Exception) -> None:
         """Give the message's waiter its error, and keep the failure."""
-        self.fail_as(
-            f"a message of {message.numbering.sender!r} in session {message.numbering.session!r}", message.waiter, error
-        )
+        self.fail_as(f"a message of {message.sender!r} in session {message.session!r}", message.waiter, error)
 
     def fail_as(self, where: str, waiter: Waiter | None, error: Exception) -> None:
         """Like `fail`. `where` names the message."""

@@ -32,6 +32,7 @@ from trilogue.actors.protocol.ids import (
     has_epochs,
     is_handler_id,
     is_imported_id,
+    is_streamed,
     partition_of,
     sender_id_of,
     sender_of,
@@ -45,7 +46,7 @@ from trilogue.actors.protocol.sequencing.placements import PlacedMessage, placed
 from trilogue.actors.protocol.sequencing.restricted_calls import is_call
 from trilogue.actors.runtime.tasks import for_each
 from trilogue.client.client import Client, parts_of
-from trilogue.client.reading.tables import with_headers_column
+from trilogue.client.pages.columns import with_headers_column
 from trilogue.commits.calls.large_values import ref_of_body
 from trilogue.data_tools.export.formats import DAMAGED, read_ranges
 from trilogue.data_tools.export.large_calls import EXPORTED, split_exported
@@ -355,12 +356,12 @@ def _ids_of(sender_id: str, is_whole: bool) -> tuple[str, str]:
 
     No live sender uses the first, and readers and workers take it for one of the same kind.
     """
-    producer_id = sender_id if is_whole and has_epochs(sender_id) else ""
+    producer_id = sender_id if is_whole and (has_epochs(sender_id) or is_streamed(sender_id)) else ""
     if sender_id.endswith(SHARED_ID):
         return sender_id, producer_id
-    if not is_whole or producer_id or is_imported_id(sender_id):
+    if not is_whole or has_epochs(sender_id) or is_imported_id(sender_id):
         return "", producer_id
-    return sender_id_of(sender_of(sender_id), MOVED_HANDLER_ID if is_handler_id(sender_id) else MOVED_ID), ""
+    return sender_id_of(sender_of(sender_id), MOVED_HANDLER_ID if is_handler_id(sender_id) else MOVED_ID), producer_id
 
 
 def _imported_id(sender_id: str, body: bytes | None, headers: bytes) -> str:

@@ -10,9 +10,10 @@
    map. No sender may use that encoding, and every release reads the same headers from it (``provenance``).
 """
 
+from collections import deque
 from collections.abc import Mapping, Sequence
 from itertools import chain
-from typing import Any, Final
+from typing import Annotated, Any, Final
 
 import msgpack
 import msgspec
@@ -33,6 +34,10 @@ _LONG_MAP: Final = b"\xdf"
 _DIGEST_MARK: Final = b"\0"  # No packed map begins with it.
 _TRACE_CONTEXT: Final = frozenset({"traceparent", "tracestate"})
 _pack_checked: Final = msgspec.msgpack.Encoder().encode
+_LONG_ARRAY: Final = b"\xdd"
+_decode_maps: Final = msgspec.msgpack.Decoder(
+    list[Annotated[dict[Annotated[str, msgspec.Meta(min_length=1)], str], msgspec.Meta(min_length=1, max_length=HEADERS_MAX)]]
+).decode
 
 Headers = Mapping[str, str]
 type BatchHeaders = Headers | Sequence[Headers | None] | None
@@ -64,24 +69,27 @@ def pack_headers(headers: Headers | None) -> bytes:
         raise InvalidHeaders(f"headers must be a mapping from str to str, not {type(headers).__name__}")
     if len(headers) > HEADERS_MAX:
         raise InvalidHeaders(f"a message has {len(headers)} headers, but may have {HEADERS_MAX} at most")
-    size, is_plain = 0, True
+    if type(headers) is dict and "" not in headers:
+        for name, value in headers.items():
+            if type(name) is not str or type(value) is not str:
+                break
+        else:
+            try:
+                if len(packed := _pack_checked(headers)) <= HEADER_NAME_BYTES_MAX:  # Then no part exceeds its limit.
+                    return packed if headers else b""
+            except UnicodeEncodeError:
+                pass
+    size = 0
     for name, value in headers.items():
-        if type(name) is str and name.isascii():
-            name_bytes = len(name)
-        else:
-            name_bytes, is_plain = _size_of(name, "a header's name"), False
-        if not 0 < name_bytes <= HEADER_NAME_BYTES_MAX:
+        if not 0 < (name_bytes := _size_of(name, "a header's name")) <= HEADER_NAME_BYTES_MAX:
             raise InvalidHeaders(f"the header name {name!r:.40} has {name_bytes} bytes: use 1 to {HEADER_NAME_BYTES_MAX}")
-        size += name_bytes
-        if type(value) is str and value.isascii():
-            size += len(value)
-        else:
-            size, is_plain = size + _size_of(value, f"the value of the header {name!r}"), False
+        size += name_bytes + (
+            len(value) if type(value) is str and value.isascii() else _size_of(value, f"the value of the header {name!r}")
+        )
     if size > HEADERS_BYTES_MAX:
         text = f"the headers' names and values have {size} bytes, but may have {HEADERS_BYTES_MAX} at most"
         raise InvalidHeaders(f"{text}: put large values into the body")
-    plain = dict(headers) if is_plain else {plain_text(name): plain_text(value) for name, value in headers.items()}
-    return _pack_checked(plain) if plain else b""
+    return _pack_checked({plain_text(name): plain_text(value) for name, value in headers.items()}) if headers else b""
 
 
 def pack_plain_headers(maps: Sequence[Any]) -> list[bytes] | None:
@@ -153,14 +161,16 @@ def erased_headers(packed: bytes) -> bytes:
 def check_packed(column: list[Any]) -> None:
     """Raise `ProtocolError` unless each item is valid output of `pack_headers`. Readers can then trust the headers."""
     if {*map(type, column)} != {bytes}:
-        raise ProtocolError("the headers of a submitted run are not packed")
+        raise ProtocolError("the headers of a submitted message are not packed")
     distinct = [*{*column}.difference((b"",))]
     try:
-        maps = [*map(msgpack.unpackb, distinct)]
-        if (pack_plain_headers(maps) or [*map(pack_headers, maps)]) != distinct:
+        maps = _decode_maps(b"".join([_LONG_ARRAY, len(distinct).to_bytes(4), *distinct]))
+        if [*map(_pack_checked, maps)] != distinct:
             raise ValueError("they are not in their shortest encoding")
-    except (ValueError, msgpack.exceptions.UnpackException) as error:
-        raise ProtocolError(f"a submitted run has invalid headers: {error}") from None
+        if max(map(len, distinct), default=0) > HEADER_NAME_BYTES_MAX and pack_plain_headers(maps) is None:
+            deque(map(pack_headers, maps), 0)
+    except ValueError as error:
+        raise ProtocolError(f"a submitted message has invalid headers: {error}") from None
 
 
 def body_in(content: Content) -> bytes:

@@ -20,30 +20,30 @@ from trilogue.actors.protocol.delivery.fan_out import (
     ReadPage,
     SubscribedEvent,
 )
+from trilogue.actors.protocol.format.blocks import batches_by_session
 from trilogue.actors.protocol.format.idempotency_keys import KnownKey
-from trilogue.actors.protocol.format.records import TRIM, Run, TrimRecord, Unnumbered, run_of, unpack_record
+from trilogue.actors.protocol.format.records import TRIM, TrimRecord, Unnumbered, unpack_record
 from trilogue.actors.protocol.format.refusals import Code
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.replication.writer_events import FramesRefusedEvent, FramesStoredEvent
 from trilogue.actors.protocol.sequencing.sequencer import Sequencer
 from trilogue.actors.protocol.sequencing.sequencer_events import (
-    AckedEffect,
+    AnsweredEffect,
     HeadsLoadedEffect,
     HeadsRequestedEvent,
     LogRecordEvent,
     LookupEffect,
     LookupResultEvent,
-    NumbersAbandonedEvent,
+    PostponedEffect,
     ReadableEffect,
     RecalledEvent,
     RecallEffect,
     RecordCommittedEffect,
-    RefusedEffect,
     Retry,
     StoredSessionState,
     SubmittedEvent,
-    check_runs,
 )
+from trilogue.actors.protocol.sequencing.submissions import check_submit
 from trilogue.actors.protocol.timing.log_clock import ClockReading, LogClock
 
 AGAIN_MS = 20
@@ -124,16 +124,10 @@ class Serving(Process):
                 self._feed(FramesStoredEvent(link.info.key, epoch, index, crc))
             case wire.NotStored(_, epoch, code, text):
                 self._feed(FramesRefusedEvent(link.info.key, epoch, Code(code), text))
-            case wire.Submit(runs):
-                check_runs(runs, self.limits)
+            case wire.Submit():
+                check_submit(message)
                 if self.open:
-                    self._decide(SubmittedEvent(link, runs, self.log_time_us()))
-                    self._plan_cut()
-                else:
-                    link.close(self)
-            case wire.GiveUp(numbers):
-                if self.open:
-                    self._decide(NumbersAbandonedEvent(link, [*map(list, numbers)], self.log_time_us()))
+                    self._decide(SubmittedEvent(link, message, self.log_time_us()))
                     self._plan_cut()
                 else:
                     link.close(self)
@@ -186,14 +180,16 @@ class Serving(Process):
 
     def _history(self, reply: Callable[..., None], session: str, after: int, limit: int, heads: list[int] | None) -> None:
         if heads is None or after >= heads[0]:
-            reply(*(([[], heads[0]],) if heads is not None else ("no store answers", Code.UNAVAILABLE)))
+            reply(*(([None, heads[0]],) if heads is not None else ("no store answers", Code.UNAVAILABLE)))
             return
         [head] = heads
 
         def then(page: Any) -> None:
-            reply(*(([page, head],) if page is not None else ("no store answers", Code.UNAVAILABLE)))
+            reply(*(([page[0], head],) if page is not None else ("no store answers", Code.UNAVAILABLE)))
 
-        self._ask(then, wire.Runs(session, after, min(limit, head - after)).at(PARTITION, self.readable_upto()))
+        self._ask(
+            then, wire.Pages([wire.PageRange(session, after, min(limit, head - after))]).at(PARTITION, self.readable_upto())
+        )
 
     def _trim(self, reply: Callable[..., None], session: str, before: int, heads: list[int] | None) -> None:
         if heads is None:
@@ -226,7 +222,7 @@ class Serving(Process):
                 over.send(self, wire.Ended(*ended))
             elif isinstance(effect, Deliver):
                 link: Any = effect.source
-                link.send(self, wire.Deliver(effect.subscriptions, effect.runs))
+                link.send(self, wire.Deliver(effect.subscriptions, effect.batch))
                 if self.world.rng.random() < FULL_SOCKETS:
                     self.subscriptions.handle(subscriptions.SourceBlockedEvent(link))
                     self.world.at(self.world.rng.randrange(1, 50), self, self._free, link)
@@ -243,26 +239,29 @@ class Serving(Process):
         if not self.open:
             return
         if not self.subscriptions.awaits(session, after):
-            self.subscriptions.handle(subscriptions.PageReadEvent(session, after, [], after))
+            self.subscriptions.handle(subscriptions.PageReadEvent(session, after, None, after))
             return
 
         def then(page: Any) -> None:
             if page is None:
                 self.world.at(AGAIN_MS, self, self._read_page, order)
                 return
+            [page] = page
             if isinstance(page, int):
                 self._send_effects(self.subscriptions.handle(subscriptions.PageTrimmedEvent(session, after, page)))
                 return
-            runs = [run for run in map(unpack_record, page) if isinstance(run, Run)]
-            self._want([session], partial(ended, runs))
+            self._want([session], partial(ended, page))
 
-        def ended(runs: list[Run], heads: list[int] | None) -> None:
+        def ended(batch: Any, heads: list[int] | None) -> None:
             if heads is None:
                 self.world.at(AGAIN_MS, self, self._read_page, order)
             else:
-                self._send_effects(self.subscriptions.handle(subscriptions.PageReadEvent(session, after, runs, heads[0])))
+                self._send_effects(self.subscriptions.handle(subscriptions.PageReadEvent(session, after, batch, heads[0])))
 
-        self._ask(then, wire.Runs(session, after, order.messages, order.size_bytes).at(PARTITION, self.readable_upto()))
+        self._ask(
+            then,
+            wire.Pages([wire.PageRange(session, after, order.messages, order.size_bytes)]).at(PARTITION, self.readable_upto()),
+        )
 
     def readable_upto(self) -> int:
         """The last frame that may be read from stores on behalf of a reader."""
@@ -272,13 +271,11 @@ class Serving(Process):
     def _decide(self, event: Any) -> None:
         """Pass an event to the sequencer, and track the effect on its cached session states."""
         states = self.sequencer._states
-        hot, senders, parked = set(states.hot), states._senders, states.parked_bytes
+        hot, parked = set(states.hot), self.sequencer.parked_bytes
         effects = self.sequencer.handle(event)
         gone = hot - set(states.hot)
         self.world.count("states: a session was evicted", len(gone))
-        if not gone and states._senders < senders:
-            self.world.count("states: some senders of a session were evicted")
-        if states.parked_bytes > parked:
+        if self.sequencer.parked_bytes > parked:
             self.world.count("states: a run waits for a look-up")
         self._run(effects)
 
@@ -317,17 +314,13 @@ class Serving(Process):
         assert self.log is not None
         for effect in effects:
             match effect:
-                case AckedEffect(source, acks):
-                    self._answer(source, wire.Acked(self.log.epoch, self.log.copies, acks, 1))
-                case ReadableEffect(runs):
-                    followed: dict[str, list[Run]] = {}
-                    for run in runs:
-                        if self.subscriptions.follows(run[1]):
-                            followed.setdefault(run[1], []).append(run_of(run))
-                    for of_session in followed.values():
-                        self._send_effects(self.subscriptions.handle(subscriptions.RunsCommittedEvent(of_session)))
-                case RefusedEffect(source, refusals):
-                    self._answer(source, wire.Refused(self.log.epoch, refusals))
+                case AnsweredEffect(source, number, _, seqs, notes):
+                    self._answer(source, wire.Acked(number, self.log.epoch, self.log.copies, 1, seqs, notes))
+                case ReadableEffect(messages):
+                    for batch in batches_by_session(messages, self.subscriptions.sessions):
+                        self._send_effects(self.subscriptions.handle(subscriptions.CommittedEvent(batch)))
+                case PostponedEffect(source, number, code, text, last_n):
+                    self._answer(source, wire.Refused(number, self.log.epoch, code, text, last_n))
                 case RecallEffect(retry):
                     self._recall(retry)
                 case LookupEffect():
@@ -344,9 +337,11 @@ class Serving(Process):
         assert self.log is not None
 
         def then(page: Any) -> None:
-            records = None if page is None else [unpack_record(item) for item in page]
+            records = None if page is None else [unpack_record(item) for item in page[0]]
             self._decide(RecalledEvent(retry, records))
+            self._plan_cut()
 
         self._ask(
-            then, wire.Recall(retry.session, retry.sender_id, retry.first_n, retry.last_n).at(PARTITION, self.log.committed)
+            then,
+            wire.Recalls([(retry.session, retry.sender_id, retry.first_n, retry.last_n)]).at(PARTITION, self.log.committed),
         )

@@ -14,7 +14,6 @@ from hypothesis import strategies as st
 from fake_session_actor import TOKEN, Cluster, FakeSessionActor, in_loop, until
 from trilogue import wire
 from trilogue.actors.protocol.errors import TrilogueError
-from trilogue.actors.protocol.format.records import RUN, Run
 from trilogue.actors.protocol.layout import Layout
 from trilogue.actors.protocol.limits import tuned
 from trilogue.client import Client
@@ -23,6 +22,7 @@ from trilogue.client.reading.selection import SelectedSessions
 from trilogue.data_tools.export.datasets import assign, nodes_of, plan
 from trilogue.data_tools.export.manifest import RANGES
 from trilogue.data_tools.export.read_tasks import Cutter, Part, read
+from trilogue.wire import ReaderBatch
 
 SMALL = tuned(part_rows_max=100)
 
@@ -108,12 +108,13 @@ def trim(actor: FakeSessionActor, gone: dict[str, int]) -> None:
     whole = actor.answer
 
     def without(connection: Any, asked: Any) -> Any:
-        if isinstance(asked, wire.Records):
-            for at, (session, after, last, _) in enumerate(asked.ranges):
-                if after + 1 < gone.get(session, 1) and after < last:
-                    before = whole(connection, wire.Records(asked.ranges[:at]))[0] if at else b""
-                    return [before, [session, gone[session]]]
-        return whole(connection, asked)
+        answer = whole(connection, asked)
+        if isinstance(asked, wire.Pages):
+            return [
+                gone[one.session] if one.after + 1 < gone.get(one.session, 1) else page
+                for one, page in zip(asked.wanted, answer, strict=False)
+            ]
+        return answer
 
     actor.answer = without  # type: ignore[method-assign]
 
@@ -126,7 +127,7 @@ async def test_connections_stay_alive_while_a_block_is_being_consumed() -> None:
 
         them = read(part, ["seq"], is_retry=False, limits=SMALL)
         rows = (await asyncio.to_thread(next, them)).num_rows
-        await until(lambda: len(actor.received(wire.Records)) >= 6, "two blocks more, read while this one is looked at")
+        await until(lambda: len(actor.received(wire.Pages)) >= 6, "two blocks more, read while this one is looked at")
         assert rows + await asyncio.to_thread(lambda: sum(block.num_rows for block in them)) == 2000
 
 
@@ -160,7 +161,7 @@ def test_dataset_blocks_are_split_the_same_way_however_the_messages_are_grouped_
     cutter, tables, at = Cutter(tuned(part_rows_max=rows, part_bytes=size_bytes)), list[pa.Table](), 0
     for count in [*cuts, len(sizes)]:
         if bodies := [b"x" * size for size in sizes[at : at + count]]:
-            tables += cutter.take(Run(RUN, "s", f"a/{'0' * 32}", at + 1, at + 1, 1, [1] * len(bodies), bodies))
+            tables += cutter.take([ReaderBatch("s", "a", "/" + "0" * 32, at + 1, at + 1, 1, 1, bodies)])
         at += count
     if (rest := cutter.rest()) is not None:
         tables.append(rest)

@@ -21,10 +21,9 @@ from pyarrow import dataset, fs
 from fake_session_actor import TOKEN, Cluster, FakeSessionActor, in_loop
 from trilogue import wire
 from trilogue.actors.protocol.errors import DirectoryInUse, NewerFormat, TrilogueError, UsageError, WrongCluster
-from trilogue.actors.protocol.format.records import RUN, Run
 from trilogue.actors.protocol.layout import Layout
 from trilogue.actors.protocol.limits import tuned
-from trilogue.client.reading.tables import SCHEMA
+from trilogue.client.pages.columns import SCHEMA
 from trilogue.cluster.running.locate import LocatedSystem
 from trilogue.data_tools.export import exporting
 from trilogue.data_tools.export.comparison import compare
@@ -81,13 +80,14 @@ def trim(actor: FakeSessionActor, gone: dict[str, int]) -> None:
 
     def without(connection: Any, asked: Any) -> Any:
         answer = whole(connection, asked)
-        if isinstance(asked, wire.Sessions):
-            return [[[name, gone.get(name, 1), last] for name, _, last in answer[0]], answer[1]]
-        if isinstance(asked, wire.Records):
-            for at, (session, after, last, _) in enumerate(asked.ranges):
-                if after + 1 < gone.get(session, 1) and after < last:
-                    before = whole(connection, wire.Records(asked.ranges[:at]))[0] if at else b""
-                    return [before, [session, gone[session]]]
+        if isinstance(asked, wire.Names) and asked.among is wire.Among.WITH_MESSAGES:
+            names, extents, following = answer
+            return [names, [[gone.get(name, 1), *extent[1:]] for name, extent in zip(names, extents, strict=True)], following]
+        if isinstance(asked, wire.Pages):
+            return [
+                gone[one.session] if one.after + 1 < gone.get(one.session, 1) else page
+                for one, page in zip(asked.wanted, answer, strict=False)
+            ]
         return answer
 
     actor.answer = without  # type: ignore[method-assign]
@@ -386,9 +386,9 @@ def test_the_missing_seqs_are_those_of_no_range(former: list[tuple[str, int, int
         assert one.last_seq == ends[name]
 
 
-def runs() -> Iterator[Run]:
+def runs() -> Iterator[wire.ReaderBatch]:
     for session, first, count in (("a", 1, 3), ("a", 4, 2), ("a", 9, 1), ("b", 1, 1), ("b", 2, 1)):
-        yield Run(RUN, session, f"ann/{'0' * 32}", 1, first, 1, [1] * count, [b""] * count)
+        yield wire.ReaderBatch(session, "ann", "/" + "0" * 32, 1, first, 1, 1, [b""] * count)
 
 
 def test_exported_seq_ranges_split_at_session_boundaries_and_trimmed_gaps() -> None:
@@ -438,7 +438,12 @@ async def test_verifying_an_export_does_not_report_a_concurrent_trim_as_damage(
         def trimmed_then(connection: Any, asked: Any) -> Any:
             """Trim messages just after the stores have listed them."""
             answer = answered(connection, asked)
-            if isinstance(asked, wire.Sessions) and later and not asked.above.startswith("$trilogue/"):
+            if (
+                isinstance(asked, wire.Names)
+                and asked.among is wire.Among.WITH_MESSAGES
+                and later
+                and not asked.start.startswith("$trilogue/")
+            ):
                 gone["a"] = later.pop(0)
             return answer
 

@@ -64,9 +64,9 @@ from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
 from trilogue.actors.protocol.messages import Ack, Edit, Message, SessionInfo
 from trilogue.actors.protocol.retention_policy import RetentionPolicy, RetentionRule
 from trilogue.actors.protocol.rights import Rights
-from trilogue.client.calls.child_handle import ChildHandle
 from trilogue.client.calls.events import CallEvent, CallProgress
 from trilogue.client.calls.methods import ActorMethod, CallHandle, SyncActorMethod, SyncCallHandle
+from trilogue.client.calls.one_way import ChildHandle
 from trilogue.client.calls.pending_schedules import ScheduledCall
 from trilogue.client.calls.references import ActorRef, SyncActorRef
 from trilogue.client.client import Client
@@ -75,6 +75,7 @@ from trilogue.client.direct.unread_counts import UnreadCount
 from trilogue.client.reading.following import PatternSubscription
 from trilogue.client.reading.shared_cursors import reshare
 from trilogue.client.reading.subscriptions import Subscription
+from trilogue.client.rooms import Member, RoomSummary
 from trilogue.client.sync import SyncClient, SyncPatternSubscription, SyncSubscription
 from trilogue.client.tracing import disable_tracing, enable_tracing
 from trilogue.values.collections.durable_dict import DurableDict
@@ -93,6 +94,8 @@ __all__ = [
     "Edit",
     "SessionInfo",
     "UnreadCount",
+    "RoomSummary",
+    "Member",
     "Rights",
     "Prefix",
     "new_token",

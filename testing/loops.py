@@ -27,7 +27,7 @@ from trilogue.actors.net.connection import Connection
 from trilogue.actors.runtime.clocks import wall_us
 from trilogue.actors.runtime.loop_thread import LoopThread, run_inline
 from trilogue.durable.replay.attempt_timeouts import AttemptTimeout
-from trilogue.durable.replay.step_retries import await_next_run
+from trilogue.durable.replay.once import await_next_run
 
 OVERTAKING_RELEASES_MAX: Final = 50
 """Work never overtakes other work that is older by this many releases, so that a polling loop cannot starve another branch."""

@@ -28,7 +28,6 @@ from trilogue.values.type_hints.annotations import (
     value_of,
     variables_of,
 )
-from trilogue.values.type_hints.for_pydantic import tuple_of
 from trilogue.values.type_hints.hints import (
     ALIAS_DEPTH_MAX,
     CLASSES_CACHED_MAX,
@@ -42,6 +41,7 @@ from trilogue.values.type_hints.hints import (
     lenient_adapter,
     members_of,
     metadata_in,
+    tuple_of,
 )
 from trilogue.values.value_format import UNEXPECTED_FIELD, Mismatch
 
@@ -81,7 +81,6 @@ def as_numpy(value: Any, option: Option, *, may_round: bool = False) -> Any:
 
 
 def mismatch_of(error: pydantic.ValidationError) -> Mismatch:
-    """Return the first problem that pydantic has found."""
     first = error.errors()[0]
     path, text = first["loc"], first["msg"]
     is_unexpected_field = first["type"] in ("extra_forbidden", "unexpected_keyword_argument") and bool(path)

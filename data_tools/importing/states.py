@@ -67,7 +67,7 @@ from trilogue.data_tools.importing.descriptions import ImportedExport
 from trilogue.data_tools.importing.findings import InputFindings
 from trilogue.data_tools.importing.requests import patiently
 from trilogue.durable.bookkeeping.checkpoints import ALWAYS_LISTED, Checkpoint
-from trilogue.durable.bookkeeping.parked_list import commits_of, noted_as_parked
+from trilogue.durable.bookkeeping.session_lists import commits_of, noted_as_parked
 
 
 async def append(access: PartitionAccess, name: str, sender_id: str, first_n: int, bodies: Sequence[bytes]) -> list[int]:

@@ -35,18 +35,8 @@ from trilogue.commits.calls.call_messages import (
     setting_of_timer,
     unpack_call,
 )
-from trilogue.commits.calls.schedules import (
-    TIMES_FIELDS,
-    UNSET,
-    PastRuns,
-    SameArguments,
-    Schedule,
-    check_schedule_name,
-    has_run,
-    is_same_schedule,
-    replacing_error,
-    schedule_of,
-)
+from trilogue.commits.calls.schedule_rules import PastRuns, SameArguments, has_run, is_same_schedule, replacing_error
+from trilogue.commits.calls.schedules import TIMES_FIELDS, UNSET, Schedule, check_schedule_name, schedule_of
 from trilogue.durable.handlers.timer_table import VARIANT, TimerTable
 
 
@@ -112,7 +102,6 @@ def split_occurrence(timers: TimerTable, name: str, call: CallMessage, body: byt
 
 
 def cancels(call: CallMessage, party: Party, timer: str) -> bool:
-    """Return whether the party's message is an UNSCHEDULE that applies to this timer."""
     shared_name, _, owner = timer.removeprefix("!").partition(VARIANT)
     method, _, name = shared_name.partition("\t")[0].partition(":")
     may_cancel = not party.is_restricted or owner == party.sender

@@ -1,9 +1,9 @@
-"""Tries new code on all unfinished calls of a group (``trials``), and groups those that would park. No worker is needed. Rules:
+"""Tries new code on all unfinished calls of a group (``trials``), and groups those that would park. No worker is needed.
 
-1. A check only reads. It sees each call as it was at one moment, so a call that moves on meanwhile may differ later.
-2. Accepting a reason adds the operator's choice to the journal of each call that has it, whether or not that is parked yet.
-   It accepts only what the reason names. The call is then tried again.
-3. A new commit restarts the attempt that a worker is running. So a call takes no choice while it is running a step.
+- A check only reads. It sees each call as it was at one moment, so a call that moves on meanwhile may differ later.
+- Accepting a reason adds the operator's choice to the journal of each call that has it, whether or not that is parked yet. It
+  accepts only what the reason names. The call is then tried again.
+- A new commit restarts the attempt that a worker is running. So a call takes no choice while it is running a step.
 """
 
 from collections.abc import AsyncGenerator, Collection, Iterable, Sequence
@@ -27,24 +27,23 @@ from trilogue.commits.calls.call_messages import unpack_call
 from trilogue.commits.chunked_log import unread_log
 from trilogue.commits.commit import NO_LOGS, GroupSessionNames, HandlerCommit, ParkCause, Parked, bounded
 from trilogue.durable.bookkeeping.checkpoints import checkpoint_of
-from trilogue.durable.bookkeeping.parked_list import commits_of, noted_as_parked
-from trilogue.durable.bookkeeping.suspended_list import possibly_suspended
+from trilogue.durable.bookkeeping.session_lists import commits_of, may_need_attention
 from trilogue.durable.handlers.group import Group
 from trilogue.durable.handlers.resources import Resources, opened, test_replacements
 from trilogue.durable.handlers.running_call import UnreadablePart
-from trilogue.durable.management.failures.chosen_calls import accepting
-from trilogue.durable.management.failures.failure_counts import classes_of_group
+from trilogue.durable.management.failure_counts import classes_of_group
 from trilogue.durable.management.group_status import unfinished
+from trilogue.durable.management.operator_commands import accepting
 from trilogue.durable.management.trials import ReplayTrial, StoredWork
+from trilogue.durable.replay.code_changes import patching_code_of
 from trilogue.durable.replay.journal import JournalEntry
-from trilogue.durable.replay.patches import patching_code_of
 from trilogue.durable.replay.premises import in_general
 from trilogue.durable.retries import ASKS_CHOICE, Difference
 from trilogue.durable.workers.awaiting.sleeping_calls import open_requests
 from trilogue.durable.workers.rules.effects import HandledSession, PendingRun
-from trilogue.durable.workers.rules.imports import as_arrived
-from trilogue.durable.workers.rules.log_keeper import parked_without_log
-from trilogue.durable.workers.rules.long_calls import kept_message
+from trilogue.durable.workers.rules.next_commits import kept_message
+from trilogue.durable.workers.rules.pending_events import as_arrived
+from trilogue.durable.workers.rules.state_keeper import parked_without_log
 
 TRIALS_AT_ONCE_MAX: Final = 16  # For each partition.
 READS_OF_ONE_CALL_MAX: Final = 16
@@ -103,7 +102,6 @@ class _Outdated(Exception):
 
 
 async def check(client: Client, group: Group, anyway: Iterable[str] = ()) -> CheckReport:
-    """Implement `App.check`."""
     wanted = [anyway] if isinstance(anyway, str) else anyway
     if not isinstance(wanted, list | tuple | set | frozenset) or not all(isinstance(one, str) for one in wanted):
         raise UsageError(f"anyway={anyway!r:.100}: pass the ids of the reasons to accept, which a check without it reports")
@@ -171,7 +169,7 @@ class _PartitionCheck:
             return
         busy, _ = await unfinished(access, names, patterns=[*actors, *plain])
         prefixes = [pattern[:-1] for pattern in actors]
-        listed = sorted({*busy, *await noted_as_parked(access, names), *await possibly_suspended(access, names, prefixes)})
+        listed = sorted({*busy, *await may_need_attention(access, names, prefixes)})
         page_sessions = access.limits.checked_sessions_max
         for at in range(0, len(listed), page_sessions):
             yield listed[at : at + page_sessions]

@@ -27,7 +27,7 @@ from trilogue.commits.chunked_log import is_manifest
 from trilogue.durable.management.listing import PAGE_BYTES, Selection, pages
 from trilogue.durable.states import StateCodec
 from trilogue.values.collections.references import DURABLE_CLASSES, State
-from trilogue.values.json.json_values import json_form, with_exact_times
+from trilogue.values.json_values import json_form, with_exact_times
 from trilogue.values.libraries.arrays import is_numpy, is_numpy_scalar
 from trilogue.values.libraries.pandas_scalars import is_pandas_scalar
 from trilogue.values.scalars import SCALARS
@@ -98,7 +98,6 @@ def _scalar_column(cls: type) -> Column | None:
 
 
 async def table(client: Client, selection: Selection) -> pa.Table:
-    """Implement `App.table`."""
     builder = _BatchBuilder(selection)
     if builder.columns is None:  # The types are inferred from all rows together.
         parts = [builder.batch([row async for rows in _rows(client, selection) for row in rows])]
@@ -109,7 +108,6 @@ async def table(client: Client, selection: Selection) -> pa.Table:
 
 
 async def batches(client: Client, selection: Selection) -> AsyncGenerator[pa.RecordBatch]:
-    """Implement `App.batches`."""
     builder = _BatchBuilder(selection)
     async with aclosing(_rows(client, selection)) as found:
         async for rows in found:

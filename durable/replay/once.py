@@ -1,22 +1,23 @@
-"""The steps of one attempt (`Context.once`). Rules:
+"""The steps of one attempt (`Context.once`).
 
-1. A step's result is committed before the handler sees it. The step then never runs again. If the result cannot be stored, an
-   error is committed in its place, and every attempt at the event fails.
-2. The name of a step that has a result or is running cannot be used again, except by another run of the step around it.
-3. A step within another step's work is recorded like any other, but has no place in the order.
-4. A replay skips a step, so what the step does to its context variables does not reach the handler.
-5. A recorded outcome stands only for the inputs that it was recorded with (``premises``).
-6. A step ends with its attempt (``step_endings``). If it is cancelled for that reason, what it returns is not recorded.
-7. A step ends only with its threads and its Ray work. A result that its thread returns after a cancellation is *late*.
-   It is recorded, and the branch gets it, and is cancelled at its next `await` instead. But a stop is raised in its place.
+- A step's result is committed before the handler sees it. The step then never runs again. If the result cannot be stored, an
+  error is committed in its place, and every attempt at the event fails.
+- The name of a step that has a result or is running cannot be used again, except by another run of the step around it.
+- A step within another step's work is recorded like any other, but has no place in the order.
+- A replay skips a step, so what the step does to its context variables does not reach the handler.
+- A recorded outcome stands only for the inputs that it was recorded with (``premises``).
+- A step ends with its attempt (``step_runs``). If it is cancelled for that reason, what it returns is not recorded.
+- A step ends only with its threads and its Ray work. A result that its thread returns after a cancellation is *late*. It is
+  recorded, and the branch gets it, and is cancelled at its next `await` instead. But a stop is raised in its place.
 """
 
 import asyncio
 import decimal
 import inspect
+import random
 from collections.abc import Awaitable, Callable, Container, Hashable, Mapping
 from contextlib import suppress
-from contextvars import ContextVar
+from contextvars import Context, ContextVar
 from functools import cache, cached_property, partial
 from types import FunctionType
 from typing import TYPE_CHECKING, Any, Final
@@ -25,8 +26,9 @@ from trilogue.actors.protocol.errors import MessageTooLarge, TerminalError
 from trilogue.client.calls.unfinished import UNAWAITED_STEP, OpenExpression
 from trilogue.commits.commit import unpack
 from trilogue.durable.replay.asyncio_internals import intercept_cancel
-from trilogue.durable.replay.attempt import Attempt, Superseded
-from trilogue.durable.replay.former_names import FormerNames
+from trilogue.durable.replay.attempt import Attempt, AttemptHost, Superseded
+from trilogue.durable.replay.attempt_timeouts import attempt_timeout
+from trilogue.durable.replay.code_changes import FormerNames
 from trilogue.durable.replay.inputs import NO_EXEMPTIONS, Exemptions, Inputs, StoredInputs
 from trilogue.durable.replay.journal import (
     LARGE_RESULT_BYTES,
@@ -37,11 +39,18 @@ from trilogue.durable.replay.journal import (
     Kind,
     StepResult,
 )
+from trilogue.durable.replay.recorded_errors import release_frames, thawed
 from trilogue.durable.replay.replay_order import BranchRequest
-from trilogue.durable.replay.step_errors import thawed
-from trilogue.durable.replay.step_retries import run_with_retries
-from trilogue.durable.replay.step_runs import RunListener, StepRun, WithOwnVariables, WorkingStep, cancel_again, current_run
-from trilogue.durable.retries import RETURN_A_VALUE, RetryPolicy
+from trilogue.durable.replay.step_runs import (
+    FailedRun,
+    RunListener,
+    StepRun,
+    WithOwnVariables,
+    WorkingStep,
+    cancel_again,
+    current_run,
+)
+from trilogue.durable.retries import RETURN_A_VALUE, RetryPolicy, attempts_allowed_by
 from trilogue.values.comparing.surroundings import Surroundings
 from trilogue.values.large.size_bounds import FarTooLarge, pack_primitive
 from trilogue.values.value_format import PRIMITIVES, SEALED, VALUE_BYTES_MAX, BadValue, Memory, over_limit_text, unpack_mark
@@ -57,6 +66,47 @@ _REASON_CHARS_MAX: Final = 400
 _NOT_LOADED: Final = object()
 _NO_INPUTS: Final = StoredInputs(), None
 _new = tuple.__new__  # Much faster than a `NamedTuple`'s constructor, but it needs all fields.
+
+
+async def run_with_retries(
+    run: Callable[[], Awaitable[Any]], policy: RetryPolicy, name: str, step: WorkingStep, host: AttemptHost
+) -> Any:
+    """Return the step's result, or raise the error of its last run, or of one that was cancelled."""
+    failures, listener = 0, None
+    try:
+        while True:
+            began_us = host.now_us()
+            try:
+                async with attempt_timeout(policy.timeout_s, within=step.outer) as limit:
+                    try:
+                        return await run()
+                    finally:
+                        if step.cancellations and limit.expired():
+                            step.cancellations -= 1
+            except Exception as error:
+                failures += 1
+                if step.is_closed or step.is_being_cancelled:
+                    raise
+                if any(most is not None and failures >= most for most in (policy.attempts, attempts_allowed_by(error))):
+                    raise
+                failed = FailedRun(name, failures, began_us, policy.delay_s(failures, random.random()), asyncio.Event())
+                listener = listener or host.retry_listener()
+                delay = listener.run_failed(failed, error)
+                release_frames(error)
+            async with delay:
+                await await_next_run(failed)
+    finally:
+        if listener is not None:
+            listener.step_ended(name)
+
+
+async def await_next_run(failed: FailedRun) -> None:
+    """Wait until the delay is over, or an operator has ended it. `trilogue.testing` recognises this timer."""
+    timer = asyncio.get_running_loop().call_later(failed.delay_s, failed.is_due.set, context=Context())
+    try:
+        await failed.is_due.wait()
+    finally:
+        timer.cancel()
 
 
 class OwnWork:
@@ -78,8 +128,6 @@ async def perform(work: OwnWork) -> Any:
 
 
 class _Use:
-    """The state of one step name within an attempt."""
-
     is_running = has_returned = False
     exempt = NO_EXEMPTIONS
     outer: StepRun | None = None  # The run of the step around it.
@@ -104,7 +152,7 @@ class Steps:
         self.listener: RunListener | None = None
         self.former_names: FormerNames | None = None  # Set once a step may have been renamed.
         self.runs: set[StepRun] = set()  # Those that have not ended.
-        self.refusals: dict[int, BaseException] = {}  # Those that steps have raised, by their ids (``half_done``).
+        self.refusals: dict[int, BaseException] = {}  # Those that steps have raised, by their ids (``journal``).
         self.without_effect: set[str] = set()  # The steps that only ask an agent's model or guardrail, or keep its history.
         self.attempt = attempt
         self._call = call
@@ -137,7 +185,6 @@ class Steps:
         retry: RetryPolicy | None = None,
         exempt: Exemptions = NO_EXEMPTIONS,
     ) -> Awaitable[Any]:
-        """Implement `Context.once`."""
         if not callable(function):
             text = f"step {name!r} needs a function, but got a value of type {type(function).__name__}"
             raise TypeError(f"{text}: write ctx.once({name!r}, work, argument), and not ctx.once({name!r}, work(argument))")
@@ -150,12 +197,10 @@ class Steps:
         return expression.awaits(running)
 
     def has_begun(self, name: str) -> bool:
-        """Return whether this or an earlier attempt has begun the step."""
         return any(self.attempt.journal.get(kind, name) is not None for kind in (REQUESTED, RETURNED))
 
     @property
     def requested(self) -> Container[str]:
-        """The names of the steps that the attempt has requested."""
         return self._uses
 
     async def _run(
@@ -170,7 +215,7 @@ class Steps:
             )
             attempt.identify(request, name)
             if not use.has_returned and name in attempt.journal.failures:
-                self._compare(name, work, attempt.next_failure(name))
+                self._compare(name, work, attempt.failures.next_failure(name))
                 await attempt.replay_failure(request, f"step {name!r}")
             if attempt.is_straight or (recorded := attempt.journal.get(RETURNED, name)) is None:
                 entry, result = await self._work(request, name, work, retry)
@@ -179,8 +224,8 @@ class Steps:
                 entry, result, is_new = self._reused(name, work, recorded), _NOT_LOADED, False
             request.entry = entry
             if not attempt.is_straight:
-                attempt.succeeded(name, forgets=work.func is perform)
-            await attempt.commit()
+                attempt.failures.succeeded(name, forgets=work.func is perform)
+            await attempt.commits.commit()
             if attempt.is_straight:
                 attempt.check()
             else:
@@ -191,7 +236,7 @@ class Steps:
             if not attempt.is_straight and (late := attempt.journal.get(Kind.LATE, name)) and request.branch.task is not None:
                 cancel_again(request.branch.task, late.value)
             if is_new:
-                attempt.step_returned()
+                attempt.commits.step_returned()
         except BaseException as error:
             self._note_refusals(error)
             if request is not None:
@@ -210,7 +255,6 @@ class Steps:
             self._note_refusals(member)
 
     def _use_of(self, name: str, work: partial[Any]) -> _Use:
-        """Note a request with this name."""
         self.attempt.check()
         outer = current_run.get()
         if (use := self._uses.get(name)) is None:
@@ -274,7 +318,8 @@ class Steps:
         inputs, running = _NO_INPUTS if work.func is perform else self._inputs.read(work, self._uses[name].exempt)
         request.inputs = inputs
         attempt.begin(request)
-        await attempt.prepare_work()
+        await attempt.commits.prepare_work()
+        attempt.check()
         if (task := request.branch.task) is not None and type(task.cancel) is not partial:  # It is not intercepted yet.
             intercept_cancel(task)
         step = attempt.working[name] = WorkingStep((self._event, name), task, current_run.get())
@@ -301,7 +346,7 @@ class Steps:
                     attempt.recorder.add(JournalEntry(Kind.ABSORBED, name, 0, step.cancellations))
                     if step.is_late:
                         attempt.recorder.add(JournalEntry(Kind.LATE, name, 0, step.earlier_cancellations))
-                        attempt.build_parts().note_late_result(request)
+                        attempt.failures.note_late_result(request)
         except Exception as error:
             if attempt.is_closed:
                 raise
@@ -312,7 +357,7 @@ class Steps:
             failure = await attempt.new_failure(request, error)
         if failure is not None and failure.error is not None:
             failure.inputs = inputs
-            attempt.failed(failure, request.branch)
+            attempt.failures.failed(failure, request.branch)
             raise failure.error
         if step.is_cancelled and not step.is_late:  # It has ended with its attempt, so its result is not recorded.
             raise Superseded
@@ -325,7 +370,7 @@ class Steps:
         stored, loaded = self._stored(name, result)
         entry = attempt.arrive(request, RETURNED, stored)
         if is_cut:
-            attempt.commit_soon(0)
+            attempt.commits.commit_soon(0)
             raise asyncio.CancelledError
         return entry, loaded
 
@@ -437,7 +482,6 @@ def _results() -> ValueCodec:
 
 
 def is_storable(result: Any) -> bool:
-    """Return whether a step's result may be of this type."""
     memory = Memory()
     try:
         _results().load(_results().dump(result, memory), memory)

@@ -20,7 +20,7 @@ from trilogue.commits.commit import pack
 from trilogue.durable.catalogue.entries import Catalogue
 from trilogue.durable.management.timeline.building import timeline_of
 from trilogue.durable.management.timeline.reading import ActorPast, Page
-from trilogue.durable.management.timeline.values import ShownValue, summary_of, value_of
+from trilogue.durable.management.timeline.steps import ShownValue, summary_of, value_of
 from trilogue.gateway.auth.access import MemberRights
 from trilogue.gateway.calls.call_rights import shown_to
 from trilogue.gateway.console.visibility import ActorRights
@@ -36,7 +36,6 @@ ITEMS_SHOWN_BYTES_MAX: Final = 512 << 10
 
 
 def classes_report(catalogue: Catalogue, rights: MemberRights) -> dict[str, Any]:
-    """List the classes of which the member may read some actor."""
     readable, classes = Automaton(rights.read), []
     for name in catalogue.names:
         if readable.may_continue(f"{name}/"):

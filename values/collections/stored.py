@@ -1,21 +1,33 @@
 """The contents of a collection as encoded items, and the edits that change them. Nothing here needs the items' classes.
 
-A stored collection is immutable. So a failed call has nothing to undo, and a read-only call can use it beside later calls.
-An *edit* is one of these arrays:
+A stored collection is immutable. So a failed call has nothing to undo, and a read-only call can use it beside later calls. A
+changed copy shares all untouched pages with the original. An *edit* is one of these arrays:
 
     [SPLICE, start, count, [item …]]     a list: the items replace `count` items from index `start`
     [PUT, [[serial, key, value] …]]      a dict: sets entries. A new entry has a higher *serial* than all others
     [REMOVE, [serial …]]                 a dict: removes entries
+
+An old item may lack a new field whose default differs each time, such as a random UUID. Decoding it *draws* the default. Two
+things keep a later call from seeing another value:
+
+- The item is encoded again at once, and later decodings in this process use that form. This serves reads, which store nothing.
+- Each event that changes the state also stores the defaults of a bounded number of items, the newest first: the *backfill*. Its
+  progress is not stored, because older code may add items at any time. So it checks all items once per load of the state.
 """
 
+import math
+from bisect import bisect_right
 from collections import deque
-from collections.abc import Iterable, Iterator, Sequence
-from itertools import chain, repeat
-from typing import Any, Final
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import dataclass
+from itertools import accumulate, chain, islice, repeat
+from typing import Any, Final, NamedTuple
 
-from trilogue.values.collections.backfill import BackfillProgress
-from trilogue.values.collections.paged import PAGE_ITEMS_MAX, Pages, Rope, TableEditor
-
+PAGE_ITEMS_MAX: Final = 256
+BACKFILL_ITEMS_MAX: Final = 1_000
+BACKFILL_BYTES_MAX: Final = 256 << 10
+COMPLETE_ITEMS_MAX: Final = 32
+"""An event passes over this many complete items of a collection, and as many as it has used. Most collections lack nothing."""
 SPLICE: Final = 0
 PUT: Final = 1
 REMOVE: Final = 2
@@ -23,6 +35,143 @@ REMOVE: Final = 2
 ITEM_OVERHEAD_BYTES: Final = 16
 ENTRY_OVERHEAD_BYTES: Final = 64
 type Edit = Sequence[Any]
+
+
+class Rope[T]:
+    """An immutable sequence. Each page is a tuple of at most `PAGE_ITEMS_MAX` items, or a `range` of any length."""
+
+    __slots__ = ("_ends", "length", "pages")
+
+    def __init__(self, pages: list[Sequence[T]], ends: list[int] | None = None) -> None:
+        self.pages = pages
+        self._ends = [*accumulate(map(len, pages))] if ends is None else ends
+        self.length = self._ends[-1] if pages else 0
+
+    @classmethod
+    def of(cls, items: Iterable[T]) -> Rope[T]:
+        return cls(_pages_of(items))
+
+    def __iter__(self) -> Iterator[T]:
+        return chain.from_iterable(self.pages)
+
+    def at(self, index: int) -> T:
+        page = bisect_right(self._ends, index)
+        return self.pages[page][index - self._ends[page]]
+
+    def between(self, start: int, stop: int) -> Iterator[T]:
+        while start < stop:
+            page = bisect_right(self._ends, start)
+            yield from self.pages[page][start - self._ends[page] :][: stop - start]
+            start = self._ends[page]
+
+    def spliced(self, start: int, stop: int, items: Sequence[T]) -> Rope[T]:
+        # The neighbouring pages take part, so that short pages are merged and their number stays proportional to the length.
+        first = max(0, bisect_right(self._ends, start) - 1)
+        last = bisect_right(self._ends, stop) + 2
+        offset = begin = self._ends[first - 1] if first else 0
+        before, after = [], []
+        for page in self.pages[first:last]:
+            before.append(page[: max(0, start - offset)])
+            after.append(page[max(0, stop - offset) :])
+            offset += len(page)
+        middle: list[Any] = [items] if type(items) is range else _pages_of(items)
+        rest = _merged(chain(before, middle, after)) + self.pages[last:]
+        return Rope(self.pages[:first] + rest, self._ends[:first] + [*accumulate(map(len, rest), initial=begin)][1:])
+
+
+def _pages_of[T](items: Iterable[T]) -> list[Sequence[T]]:
+    rest = iter(items)
+    pages: list[Sequence[T]] = []
+    while page := tuple(islice(rest, PAGE_ITEMS_MAX)):
+        pages.append(page)
+    return pages
+
+
+def _merged[T](pages: Iterable[Sequence[T]]) -> list[Sequence[T]]:
+    merged: list[Sequence[T]] = []
+    for page in filter(None, pages):
+        if merged and len(merged[-1]) + len(page) <= PAGE_ITEMS_MAX:
+            merged[-1] = tuple(merged[-1]) + tuple(page)
+        else:
+            merged.append(page)
+    return merged
+
+
+type Pages = dict[int, dict[Any, Any]]
+"""A table in two levels: {page number: {key: value}}. It has no empty page."""
+
+
+class TableEditor:
+    """Makes a changed copy of a table. `page_of` gives the page number of a key. The result is `pages`."""
+
+    __slots__ = ("_copied", "_page_of", "pages")
+
+    def __init__(self, pages: Pages, page_of: Callable[[Any], int]) -> None:
+        self.pages = pages.copy()
+        self._page_of = page_of
+        self._copied: set[int] = set()
+
+    def put(self, key: Any, value: Any) -> Any:
+        """Set an entry, and return its former value or None."""
+        page = self._own(self._page_of(key))
+        former = page.get(key)
+        page[key] = value
+        return former
+
+    def remove(self, key: Any) -> Any:
+        """Remove an entry, and return its value or None."""
+        number = self._page_of(key)
+        page = self._own(number)
+        former = page.pop(key, None)
+        if not page:
+            del self.pages[number]
+            self._copied.remove(number)
+        return former
+
+    def _own(self, number: int) -> dict[Any, Any]:
+        if number not in self._copied:
+            self._copied.add(number)
+            self.pages[number] = dict(self.pages.get(number, ()))
+        return self.pages[number]
+
+
+class Drawn(NamedTuple):
+    """An encoded item without and with its defaults. The reference to `original` keeps its `id` from being reused."""
+
+    original: bytes
+    filled: bytes
+
+
+class BackfillProgress(NamedTuple):
+    """What this process knows about a stored collection when it uses `codecs`. Later versions of the collection inherit it.
+
+    Only items whose index or serial is below `unchecked` may lack a default. `drawn` is keyed by the `id` of an encoded item,
+    because positions change, and equal items need different defaults. It has at most one entry for each old item.
+    """
+
+    codecs: object
+    unchecked: int
+    drawn: dict[int, Drawn]
+
+
+@dataclass(slots=True)
+class BackfillBudget:
+    """How much the backfill may still check in one event, in all collections together. `complete` applies to each."""
+
+    items: float = BACKFILL_ITEMS_MAX
+    size_bytes: float = BACKFILL_BYTES_MAX
+    complete: float = COMPLETE_ITEMS_MAX
+
+    @classmethod
+    def unlimited(cls) -> BackfillBudget:
+        return cls(math.inf, math.inf, math.inf)
+
+    def take(self, packed: bytes) -> bool:
+        """Count an item, and return whether anything was left for it."""
+        has_room = self.items > 0 and self.size_bytes > 0
+        self.items -= 1
+        self.size_bytes -= len(packed)
+        return has_room
 
 
 class StoredList:
@@ -52,7 +201,6 @@ class StoredList:
         return edits, self.edited(edits)
 
     def edited(self, edits: Iterable[Edit]) -> StoredList:
-        """Return the list after these edits."""
         items, size_bytes, backfill = self.items, self.size_bytes, self.backfill
         for _, start, count, new in edits:
             size_bytes += sum(map(len, new)) - sum(map(len, items.between(start, start + count)))
@@ -63,7 +211,6 @@ class StoredList:
         return StoredList(items, size_bytes, backfill)
 
     def as_edits(self) -> Iterator[Edit]:
-        """Yield the edits that turn an empty list into this one."""
         start = 0
         for page in self.items.pages:
             yield SPLICE, start, 0, page
@@ -106,7 +253,6 @@ class StoredDict:
         return edits, stored
 
     def edited(self, edits: Iterable[Edit]) -> StoredDict:
-        """Return the dict after these edits."""
         builder = DictBuilder(self)
         for edit in edits:
             builder.apply(edit)
@@ -115,7 +261,6 @@ class StoredDict:
         return stored
 
     def as_edits(self) -> Iterator[Edit]:
-        """Yield the edits that turn an empty dict into this one."""
         for page in self.pages.values():
             yield PUT, [(serial, *entry) for serial, entry in page.items()]
 
@@ -126,7 +271,6 @@ EMPTY_DICT: Final = StoredDict({}, 0, 0)
 
 
 def page_of_serial(serial: int) -> int:
-    """Return the page of a dict's entry."""
     return serial // PAGE_ITEMS_MAX
 
 
@@ -137,7 +281,6 @@ class ListBuilder:
         self._items: deque[bytes] = deque()
 
     def apply(self, edit: Edit) -> None:
-        """Apply the next edit."""
         _, start, count, new = edit
         items = self._items
         if start == len(items):
@@ -152,21 +295,17 @@ class ListBuilder:
             items.rotate(start)
 
     def finish(self) -> StoredList:
-        """Return the result."""
         items = self._items
         return StoredList(Rope.of(items), sum(map(len, items)) + ITEM_OVERHEAD_BYTES * len(items))
 
 
 class DictBuilder:
-    """Applies a series of edits to a copy of a dict."""
-
     def __init__(self, base: StoredDict = EMPTY_DICT) -> None:
         self._table = TableEditor(base.pages, page_of_serial)
         self._length = base.length
         self._size_bytes = base.size_bytes
 
     def apply(self, edit: Edit) -> None:
-        """Apply the next edit."""
         kind, entries = edit
         if kind == REMOVE:
             self._count(-1, [*map(self._table.remove, entries)])
@@ -181,7 +320,6 @@ class DictBuilder:
         self._size_bytes += sign * (sum(map(len, chain.from_iterable(entries))) + ENTRY_OVERHEAD_BYTES * len(entries))
 
     def finish(self) -> StoredDict:
-        """Return the result."""
         return StoredDict(self._table.pages, self._length, self._size_bytes)
 
 

@@ -1,19 +1,25 @@
-"""Detects that workers keep dying while they handle a share's backlog, at no cost per message.
+"""Decides when calls must claim their sessions first: after workers have died, and where a cancel contests a commit.
 
-When a worker gains shares, it marks them in the log before calling any handler. It clears the marks once the backlog is
-handled. So a worker that finds a mark on a gained share knows that its predecessor did not finish. Each call then claims its
-session before the handler runs (`set_careful`). If the worker crashes, the claim shows which session was running.
+**Marks** show that workers keep dying in a share's backlog, at no cost per message. When a worker gains shares, it marks them
+in the log before calling any handler. It clears the marks once the backlog is handled. So a worker that finds a mark on a
+gained share knows that its predecessor did not finish. Each call then claims its session before the handler runs
+(`set_careful`). If the worker crashes, the claim shows which session was running. The record is [count, packed marks], with a
+count above zero if anything is marked.
 
-The record is [count, packed marks]. The count is above zero if anything is marked.
+**Contests** are described in ``protocol.delivery.contests``. The watchdog's thread answers for a blocked worker. So a contest
+is noted before the begun event is read, and an event is noted before the contests are read. At least one of the two threads
+then sees what the other has done.
 """
 
 import asyncio
 import contextlib
 import random
+import threading
 from collections.abc import Callable
 from functools import partial
 from typing import Final
 
+from trilogue.actors.protocol.caches import BoundedCache
 from trilogue.actors.protocol.delivery.shares import ALL_SHARES, pack_shares, unpack_shares
 from trilogue.actors.protocol.errors import TrilogueError
 from trilogue.client.commit_io.partition_io import PartitionAccess, retry_forever
@@ -24,6 +30,7 @@ from trilogue.durable.workers.rules.effects import HandledSession
 
 POLL_S: Final = 0.1
 BACKOFF_S_MAX: Final = 0.5
+CONTESTED_SESSIONS_MAX: Final = 131_072
 
 
 async def recover(
@@ -74,3 +81,16 @@ def _may_kill_unnoticed(dispatcher: Dispatcher, handled: HandledSession, head: i
     if commit is None:
         return True
     return commit.claim is None and (commit.cursor < head or first_due_us(commit.timers) <= dispatcher.now_us)
+
+
+class Contested:
+    """`numbers` has the number of each session's last contested commit. The oldest entries make room for new ones."""
+
+    def __init__(self) -> None:
+        self.numbers = BoundedCache[str, int](CONTESTED_SESSIONS_MAX)
+        self._lock = threading.Lock()
+
+    def note(self, session: str, number: int) -> None:
+        """Note a contest. Any thread may call this."""
+        with self._lock:
+            self.numbers.put(session, max(number, self.numbers.get(session, number)))

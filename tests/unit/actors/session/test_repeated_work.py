@@ -204,10 +204,10 @@ async def test_a_client_keeps_its_connection_while_its_ping_waits_behind_its_sub
         stores.delay_s = lambda _: 8.0  # The first ack comes after the ping's timeout.
         with mock.patch.object(FrameReader, "_end_turn", end_slow_turn), mock.patch.object(PartitionFlow, "retry") as retry:
             retry.return_value = None  # Only a new connection then repeats messages.
-            posted = [client.post(session, b"x") for session in SESSIONS]
+            posted = [client.post(session, b"x") for session in SESSIONS * 6]
             await asyncio.sleep(7.5)
             stores.delay_s = lambda _: 0.0
-            assert [ack.seq for ack in await asyncio.gather(*posted)] == [1] * len(SESSIONS)
+            assert [ack.seq for ack in await asyncio.gather(*posted)] == sorted([*range(1, 7)] * len(SESSIONS))
     assert stores.recalls == 0
 
 

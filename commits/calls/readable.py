@@ -8,7 +8,7 @@ A dict becomes an array of pairs if two of its keys would be equal in JSON. Secr
 import json
 import math
 from contextlib import suppress
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, datetime
 from typing import Any, Final, NamedTuple
 
 from trilogue.actors.printable import text_or_base64
@@ -22,7 +22,6 @@ from trilogue.commits.calls.schedules import NAME_CHARACTERS_MAX, UNSET, schedul
 from trilogue.values.class_changes.names import BITS, MEMBER, is_root_model, spellings_in
 from trilogue.values.collections.references import DURABLE_CLASSES, State, unpack_state
 from trilogue.values.libraries.arrays import OBJECTS, as_lists, is_of_objects, load_array, load_objects, shortened
-from trilogue.values.scalars import SCALARS
 from trilogue.values.value_format import (
     ARRAY,
     DECLARED,
@@ -57,7 +56,7 @@ def readable(packed: State, *, shortens: bool = False, names_members: bool = Fal
     """Return an encoded state or result with only JSON's types.
 
     `shortens` keeps only the start of large arrays and tables. `names_members` turns a member of an enum into text, such as
-    "HIGH (3)", if its name is stored. It also spells out a duration, and names a time's zone.
+    "HIGH (3)", if its name is stored. It also names a time's zone.
     """
     return _readable(*unpack_state(packed), _Style(shortens, names_members))
 
@@ -157,10 +156,9 @@ def _readable(data: Any, mark: Mark, style: _Style) -> Any:
     kind = type(data)
     if style.names_members and (name := _member_name(detail)):
         return f"{name} ({json.dumps(_readable(data, None, style), ensure_ascii=False)})"
-    if style.names_members and tag == "timedelta":
-        return str(SCALARS[timedelta].load(data, None))
-    if style.names_members and tag == "datetime" and detail and (zone := detail[1] or detail[2]):
-        return f"{data} ({zone})"
+    match detail:
+        case [int(), str(zone), None] if style.names_members and kind is str and tag in (None, "datetime"):
+            return f"{data} ({zone})"
     if kind in DURABLE_CLASSES:
         items, detail, marks = data._inlined()
         return _readable(items, (None, detail, marks), style)

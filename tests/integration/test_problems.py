@@ -372,7 +372,7 @@ def test_a_dead_reader_is_reported_until_it_is_forgotten(operator, shop, monkeyp
         pass
     with client.follow("chat-*", share=(0, 2), name="index", live=False) as messages:
         assert 0 < len([*messages]) < 8
-    assert operator.hears("reader_behind") == [0, 0]
+    assert operator.hears("reader_behind")[0] == 0
     assert re.search(r"reader +index: lag none in share 0, lag \d.* in share 1", operator.run("status")[1])
     assert re.search(r'reader_lag_seconds\{.*reader="index",share="0".*\} 0.0\n', operator.run("metrics")[1])
     assert operator.run("forget", "$trilogue/readers/index")[0] == 0

@@ -3,7 +3,7 @@
 import asyncio
 import enum
 from dataclasses import dataclass, field
-from datetime import datetime, timedelta
+from datetime import datetime
 from decimal import Decimal
 
 from trilogue import exposed, retried, signal_queue
@@ -151,7 +151,7 @@ class Purchase:
             await ctx.once("refund", list)
             raise
 
-    def remind(self, every: timedelta, since: datetime) -> None:
+    def remind(self, since: datetime) -> None:
         pass
 
     @read_only

@@ -6,7 +6,7 @@ import json
 import re
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
-from datetime import datetime, timedelta
+from datetime import datetime
 from zoneinfo import ZoneInfo
 
 import pytest
@@ -294,12 +294,11 @@ def test_a_parked_calls_reason_is_whole_on_a_phone(page, gateway, sale, order_id
     sale.sell.handle(1).cancel(running=True)
 
 
-def test_a_duration_and_a_zone_are_spelled_out(page, gateway, order_id, client):
+def test_a_time_shows_the_name_of_its_zone(page, gateway, order_id, client):
     paris = datetime(2030, 1, 1, tzinfo=ZoneInfo("Europe/Paris"))
-    client.actor(Purchase, order_id).remind(timedelta(days=400, minutes=150), paris)
+    client.actor(Purchase, order_id).remind(paris)
     visit(page, gateway, "actor", **{"class": "Purchase", "id": order_id})
     entry(page, 1).locator("summary").click()
-    expect(entry(page, 1)).to_contain_text("400 days, 2:30:00")
     expect(entry(page, 1)).to_contain_text("2030-01-01T00:00:00+01:00 (Europe/Paris)")
 
 

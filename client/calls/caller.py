@@ -52,7 +52,7 @@ from trilogue.client.calls.repeats import CallIdentity, OriginalCall, Originals,
 from trilogue.client.calls.stalls import StallWatchers, stalled_error
 from trilogue.client.connection.links import Links, PartitionLink
 from trilogue.client.connection.queries import History
-from trilogue.client.outbox.bulk_input import check_size
+from trilogue.client.outbox.input_sizes import check_size
 from trilogue.client.outbox.outbox import Outbox
 from trilogue.client.outbox.partition_flow import PartitionFlow
 from trilogue.commits.calls.call_messages import OutgoingSignal, unpack_call

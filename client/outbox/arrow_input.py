@@ -15,7 +15,7 @@ import pyarrow.compute as pc
 from trilogue.actors.protocol.errors import InvalidBatch, InvalidHeaders, MessageTooLarge
 from trilogue.actors.protocol.ids import KEY_BYTES_MAX, SENDER_BYTES_MAX, SESSION_BYTES_MAX
 from trilogue.actors.protocol.limits import Limits
-from trilogue.client.outbox.bulk_input import at_position, check_capacity, check_size
+from trilogue.client.outbox.input_sizes import at_position, check_capacity, check_size
 
 COLUMNS: Final = ("session", "body", "sender", "key", "headers")
 IGNORED_COLUMNS: Final = ("seq", "sender_id", "n", "sent_at", "stored_at")

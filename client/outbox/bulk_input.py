@@ -12,18 +12,16 @@ from operator import add
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from trilogue.actors.protocol.errors import (
-    InvalidBatch,
     InvalidHeaders,
     InvalidKey,
     InvalidSender,
-    MessageTooLarge,
     TrilogueError,
     UsageError,
 )
 from trilogue.actors.protocol.format.headers import BatchHeaders, Content, HeadedBody, Headers, pack_headers, pack_plain_headers
 from trilogue.actors.protocol.ids import KEY_BYTES_MAX, are_plain, check_key, check_sender, plain_text
 from trilogue.actors.protocol.limits import Limits
-from trilogue.client.outbox.parcels import MESSAGE_OVERHEAD_BYTES
+from trilogue.client.outbox.input_sizes import at_position, check_capacity, check_size
 
 if TYPE_CHECKING:
     import pyarrow
@@ -50,29 +48,6 @@ class ManyMessages(NamedTuple):
     keys: Sequence[str | None] | None
     sizes: Sequence[int]  # Of each body with its headers and its key.
     size_bytes: int  # The sum of `sizes`.
-
-
-def check_size(body_bytes: int, limits: Limits) -> None:
-    """Raise `MessageTooLarge` if the body exceeds the size limit."""
-    if body_bytes > limits.body_bytes_max:
-        text = f"the body has {body_bytes} bytes, but may have {limits.body_bytes_max} at most"
-        raise MessageTooLarge(f"{text} (any headers count too); send it in parts or keep it elsewhere")
-
-
-def check_capacity(messages: int, size_bytes: int, limits: Limits) -> None:
-    """Raise `InvalidBatch` if not even an empty outbox can hold this many messages, of this total size."""
-    if messages > limits.outbox_messages_max:
-        excess = f"{limits.outbox_messages_max:,} messages (outbox_messages_max)"
-    elif size_bytes + messages * MESSAGE_OVERHEAD_BYTES > limits.outbox_bytes_max:
-        excess = f"{limits.outbox_bytes_max:,} bytes (outbox_bytes_max)"
-    else:
-        return
-    raise InvalidBatch(f"the call has more than {excess}, which the outbox can never hold: divide it into smaller calls")
-
-
-def at_position(position: int, error: Exception) -> Exception:
-    """Return an error of the same class that names the message of a `post_many` which has caused it."""
-    return type(error)(f"messages[{position}]: {error}")
 
 
 def with_headers(body: object, headers: Headers | None) -> Content:

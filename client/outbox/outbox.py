@@ -47,12 +47,13 @@ from trilogue.actors.protocol.layout import Layout
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.messages import Ack
 from trilogue.actors.protocol.rights import Rights
-from trilogue.client.outbox.bulk_input import ManyMessages, as_bytes, at_position, check_capacity, check_size
+from trilogue.client.outbox.bulk_input import ManyMessages, as_bytes
 from trilogue.client.outbox.bulk_posts import BulkPost, StoredMessages, Waiter
 from trilogue.client.outbox.bulk_window import BulkWindow
 from trilogue.client.outbox.drains import Drains, OutboxRoom
 from trilogue.client.outbox.failures import AnyFuture, PostFailures, post_future_of
 from trilogue.client.outbox.heads import Heads
+from trilogue.client.outbox.input_sizes import at_position, check_capacity, check_size
 from trilogue.client.outbox.parcels import (
     MESSAGE_OVERHEAD_BYTES,
     OWNER,

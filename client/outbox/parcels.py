@@ -15,9 +15,9 @@ from itertools import accumulate, batched, chain, compress, count, starmap
 from operator import add, itemgetter
 from typing import Any, Final, NamedTuple
 
+from trilogue import wire
 from trilogue.actors.protocol.ids import stream_id_of
 from trilogue.client.outbox.bulk_posts import BulkPost, Waiter
-from trilogue.wire import Acked
 from trilogue.wire.batches import Batch
 
 MESSAGE_OVERHEAD_BYTES: Final = 16
@@ -171,7 +171,7 @@ class Parcel:
         self.after = 0
         self.was_first = False  # Whether all earlier parcels of its stream were settled.
         self.sent_at = 0.0
-        self.outcome: Acked | None = None  # Until the earlier parcels of its stream are settled.
+        self.outcome: wire.Acked | None = None  # Until the earlier parcels of its stream are settled.
         self._sessions: frozenset[str] | None = None
         self._tickets: range | None = None
 

@@ -26,7 +26,7 @@ from trilogue.actors.protocol.sequencing.mutations import (
 )
 from trilogue.client.commit_io.forgetting import delete, forget
 from trilogue.client.connection.queries import SEQ_MAX
-from trilogue.client.outbox.bulk_input import check_size
+from trilogue.client.outbox.input_sizes import check_size
 from trilogue.client.parts import ClientParts
 from trilogue.gateway.auth.authentication import AdmittedRequest
 from trilogue.gateway.responses import JSON, BadRequest, HttpResponse, problem

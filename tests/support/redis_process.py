@@ -4,7 +4,6 @@ The server listens only on loopback, and keeps its directory and port across `ki
 called. The kernel also kills it when the thread that started it exits.
 """
 
-import random
 import signal
 import socket
 import subprocess
@@ -13,8 +12,7 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from trilogue.actors.protocol.errors import Unavailable
-from trilogue.bench.peers.servers import HOST, LOG_TAIL_BYTES, PORTS_TRIED, end_with_the_parent
-from trilogue.cluster.config.addresses import PORTS, free_port
+from trilogue.bench.peers.servers import HOST, LOG_TAIL_BYTES, end_with_the_parent, free_ports
 
 RESPONSE_BYTES_MAX = 4096
 SERVER_TIMEOUT_S = 20.0
@@ -36,7 +34,7 @@ class RedisServer:
         self.binary = binary
         self.directory = directory
         self.settings = dict(settings or {})
-        self.port = free_port(random.sample(PORTS, PORTS_TRIED), HOST)
+        self.port = free_ports(1)[0]
         self._process: subprocess.Popen[bytes] | None = None
 
     def __enter__(self) -> RedisServer:

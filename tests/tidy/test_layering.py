@@ -58,9 +58,12 @@ def test_protocol_is_pure(path: Path) -> None:
     """The protocol may import only the listed modules: no clock, randomness, files or event loop."""
     foreign = {name for name in imported(path) if not name.startswith(("trilogue.actors.protocol", "trilogue.wire"))}
     # `sys` is for `intern`, and `datetime` for `timedelta`.
-    own = {"caller_warnings.py": {"inspect", "warnings"}, "grants.py": {"sys"}, "plain_numbers.py": {"datetime"}}.get(
-        path.name, set()
-    )
+    own = {
+        "caller_warnings.py": {"inspect", "warnings"},
+        "evicted_keys.py": {"numpy"},
+        "grants.py": {"sys"},
+        "plain_numbers.py": {"datetime"},
+    }.get(path.name, set())
     assert {name.partition(".")[0] for name in foreign} <= ALLOWED_IN_PROTOCOL | own
 
 

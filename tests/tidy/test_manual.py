@@ -50,7 +50,7 @@ def definitions() -> dict[str, set[str]]:
 def test_every_identifier_in_the_architecture_document_is_defined_in_the_source():
     names = {name for name in re.findall(r"`([^`]+)`", ARCHITECTURE) if re.fullmatch(r"\w+|_?[A-Z]\w+\.\w+", name)}
     names -= {"simulation"}  # A folder in the table of faults.
-    assert "Sequencer.submit" in names
+    assert "Streams.submit" in names
     assert sorted(names - definitions().keys() - {kind.label() for kind in wire.declared()}) == []
 
 

@@ -33,6 +33,8 @@ DOCUMENTS = [*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md"), *ROOT.glob("tests/*
 
 HANDLER_LOGS = "trilogue.client.handlers"  # The name of a logger, and not of a module.
 CLIENT_NAMES = {
+    "Member",
+    "RoomSummary",
     "ActorRef",
     "SyncActorRef",
     "ActorMethod",

@@ -425,7 +425,8 @@ class Sequencer:
 
     def _on_looked_up(self, event: LookupResultEvent) -> list[Effect]:
         """Continue with what has waited for these sessions and streams."""
-        self.queue.advance_clock(event.now_us)
+        if self.streams.parked_bytes:  # A read must leave the clock alone, or a move could no longer keep stored times.
+            self.queue.advance_clock(event.now_us)
         answers = [*zip_longest(event.asked, event.told or ())]
         asked = [query for query, _ in answers if query.session != STREAMS]
         if event.told is None:

@@ -12,7 +12,9 @@ from typing import Any
 def records_in(records: list[Any]) -> Iterator[list[Any]]:
     """Yield a frame's records, with runs in place of its batches."""
     for record in records:
-        if record[0] == 20:
+        if type(record) is not list:  # A journal takes any payload.
+            yield record
+        elif record[0] == 20:
             _, batch, counts, keyed = record
             runs = zip(_runs_of(batch), counts, strict=True)
             yield from ([7, *run[1:6], count, keyed.pop(0)] if count else run for run, count in runs)

@@ -50,7 +50,7 @@ def test_a_round_looks_up_only_the_changed_sessions(old, new, move, monkeypatch)
     def counting(method):
         return lambda index, session, *more, **named: looked_up.update([session]) or method(index, session, *more, **named)
 
-    for name in ("sessions", "deleted_upto", "last_seq"):
+    for name in ("names_between", "deleted_upto", "last_seq"):
         monkeypatch.setattr(PartitionIndex, name, counting(getattr(PartitionIndex, name)))
     monkeypatch.setattr("trilogue.Client.heads", lambda *_: pytest.fail("the import has asked for last seqs"))
     report = move()

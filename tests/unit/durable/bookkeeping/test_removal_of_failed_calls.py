@@ -520,7 +520,7 @@ async def test_an_erasure_reads_no_more_after_many_earlier_ones(system):
     async with system.working(app):
         await asyncio.gather(*(order(system).refuse(SECRET) for _ in range(12)), return_exceptions=True)
         await asyncio.sleep(1)
-    ask_store, runs, counts = BulkReader.edits, BulkReader.runs, []
+    ask_store, runs, counts = BulkReader.edits, BulkReader.batches, []
 
     async def counting_edits(*arguments):
         edits, more = await ask_store(*arguments)
@@ -529,12 +529,12 @@ async def test_an_erasure_reads_no_more_after_many_earlier_ones(system):
 
     async def counting_runs(*arguments, **options):
         async for page in runs(*arguments, **options):
-            counts[-1] += sum(len(run.bodies) for run in page)
+            counts[-1] += sum(map(len, page))
             yield page
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(BulkReader, "edits", counting_edits)
-        patch.setattr(BulkReader, "runs", counting_runs)
+        patch.setattr(BulkReader, "batches", counting_runs)
         for seq in range(1, 13):
             counts.append(0)
             await remove(system.client, "erase", seq)

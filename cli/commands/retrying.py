@@ -1,7 +1,7 @@
 """The steps of `trilogue handlers retry` and `discard`: they count failed calls, ask for confirmation, and then act."""
 
 from collections.abc import Sequence
-from typing import Annotated, Any, Final, NamedTuple, TypedDict
+from typing import Annotated, Any, Final, NamedTuple
 
 import typer
 
@@ -49,7 +49,7 @@ def app_and_sessions(first: str, sessions: list[str] | None, address: Address, d
 _PARTLY_RESUMED: Final = "some calls may be resumed: repeat the command for the others"
 
 
-class Resumption(TypedDict):
+class Resumption(NamedTuple):
     """What the command reports of failed calls."""
 
     kinds: list[FailedKind]
@@ -113,10 +113,7 @@ class RetryCommand(NamedTuple):
                 done = run(handler_groups.resume(self.system, failures, included, self.choice))
             except Unavailable as error:
                 raise Unavailable(f"{error}; {_PARTLY_RESUMED}") from None
-        left_out = left_out_counts([*omissions, *done.omissions])
-        return Resumption(
-            kinds=kinds, made_by_actors=made_by_actors, resumed=done.resumed, refused=done.refused, left_out=left_out
-        )
+        return Resumption(kinds, made_by_actors, done.resumed, done.refused, left_out_counts([*omissions, *done.omissions]))
 
 
 DISCARD_HELP: Final = (

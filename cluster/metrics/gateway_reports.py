@@ -11,6 +11,7 @@ from typing import Any, Final
 
 from trilogue import wire
 from trilogue.actors.net.connection import Refused
+from trilogue.actors.protocol.caches import BoundedCache
 from trilogue.actors.protocol.errors import TrilogueError
 from trilogue.actors.protocol.limits import Limits
 from trilogue.client.connection.discovery import SUPERVISORS
@@ -29,7 +30,7 @@ class GatewayList:
 
     def __init__(self, limits: Limits) -> None:
         self._limits = limits
-        self._reports: dict[str, tuple[float, GatewayStatus]] = {}  # keyed by name, oldest first
+        self._reports = BoundedCache[str, tuple[float, GatewayStatus]](limits.gateways_listed_max)  # by name
 
     def add(self, report: Mapping[Any, Any], now_s: float) -> None:
         """Record a report. Unknown keys are ignored, and missing numbers are 0."""
@@ -52,10 +53,7 @@ class GatewayList:
             refused=number("refused"),
             failed=number("failed"),
         )
-        self._reports.pop(entry["name"], None)
-        self._reports[entry["name"]] = now_s, entry
-        if len(self._reports) > self._limits.gateways_listed_max:
-            del self._reports[next(iter(self._reports))]
+        self._reports.put(entry["name"], (now_s, entry))
 
     def status(self, now_s: float) -> list[GatewayStatus]:
         """Return the gateways sorted by name. A stopped or unresponsive gateway stays listed for `gateway_listed_ms`."""

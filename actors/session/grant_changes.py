@@ -23,7 +23,7 @@ from trilogue.actors.net.server import respond_later
 from trilogue.actors.protocol.errors import InvalidRange
 from trilogue.actors.protocol.format.grants import GRANTS
 from trilogue.actors.protocol.format.records import SESSION, Run
-from trilogue.actors.session.members import Members
+from trilogue.actors.session.members import RoomMembers
 from trilogue.actors.session.open_partition import OpenPartition
 
 CHANGES_KEPT_MAX: Final = 8_192
@@ -42,7 +42,7 @@ class _Watcher(NamedTuple):
 class GrantChanges:
     """The recent changes of one partition's grants sessions. They are noted only after the first request."""
 
-    def __init__(self, partition: OpenPartition, members: Members, *, is_takeover: bool) -> None:
+    def __init__(self, partition: OpenPartition, members: RoomMembers, *, is_takeover: bool) -> None:
         self.is_watched = False
         self._partition = partition
         self._writer = secrets.randbits(62)

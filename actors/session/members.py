@@ -30,7 +30,7 @@ REPORTS_DUE_S: Final = 2.0
 """After a takeover, the gateways have this long to report their members again."""
 
 
-class Members:
+class RoomMembers:
     """Commits matter only once `is_watched`."""
 
     def __init__(self, partition: OpenPartition, *, is_takeover: bool) -> None:

@@ -15,7 +15,7 @@ from trilogue.actors.net.connection import Connection
 from trilogue.actors.net.server import Server
 from trilogue.actors.protocol.delivery.result_waiters import ResultWaiters
 from trilogue.actors.protocol.format.blocks import Messages, runs_in, sessions_in, stored_time_of
-from trilogue.actors.protocol.ids import HIDDEN
+from trilogue.actors.protocol.ids import HIDDEN, STREAMS
 from trilogue.actors.protocol.layout import Layout
 from trilogue.actors.protocol.sequencing.conditional_writes import PendingWrite
 from trilogue.actors.protocol.sequencing.sequencer_events import (
@@ -39,7 +39,7 @@ from trilogue.actors.session.contested_commits import ContestedCommits
 from trilogue.actors.session.followers import Followers
 from trilogue.actors.session.grant_changes import GrantChanges
 from trilogue.actors.session.list_and_seek import SessionSearch
-from trilogue.actors.session.members import Members
+from trilogue.actors.session.members import RoomMembers
 from trilogue.actors.session.move_requests import MoveRequests
 from trilogue.actors.session.mutation_requests import MutationRequests
 from trilogue.actors.session.open_partition import LogEnd, OpenPartition
@@ -86,7 +86,7 @@ class PartitionServices:
         self._results = CallResults(partition, waiters)
         self._read_only_calls = ReadOnlyCalls(partition)
         self._holds = BackupHolds(partition)
-        self._members = Members(partition, is_takeover=is_takeover)
+        self._members = RoomMembers(partition, is_takeover=is_takeover)
         self._grants = GrantChanges(partition, self._members, is_takeover=is_takeover)
         self._moves = MoveRequests(partition, greet_all)
         self._counted_messages = 0
@@ -200,7 +200,7 @@ class PartitionServices:
                 self._results.revised(effect.session)
                 self._members.revised(effect.session)
             elif isinstance(effect, LookupEffect):
-                self.partition.counts.cold_lookups += len(effect.asked)
+                self.partition.counts.cold_lookups += sum(query.session != STREAMS for query in effect.asked)
                 self.partition.lookups.look_up(effect, self.partition.sequencer.uncached_names)
             elif isinstance(effect, HeadsLoadedEffect):
                 effect.waiter(effect.heads)

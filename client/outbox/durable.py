@@ -30,9 +30,9 @@ from trilogue.client.outbox.parcels import (
     TICKET,
     WIDTH,
     Attachment,
-    Columns,
     Parcel,
     PendingMessage,
+    SealedRows,
     Stream,
     fitting,
     joined,
@@ -101,7 +101,7 @@ class FileBatch:
         self.messages = self.pending = messages
         self.size_bytes = 0
         self.attached: set[int] = set()  # The numbers that have, or had, an attachment in the file.
-        self.kept: list[tuple[Stream, Columns]] = []  # Failed messages that stay for the next process.
+        self.kept: list[tuple[Stream, SealedRows]] = []  # Failed messages that stay for the next process.
 
 
 class _Changes:
@@ -196,7 +196,7 @@ class FileOutbox(Outbox):
             self.streams = {}  # The lost commits may have used their next numbers.
             self._changes.has_streams = True
 
-    def _restored(self, batch: Batch) -> Columns:
+    def _restored(self, batch: Batch) -> SealedRows:
         """Count the messages of a saved batch, and give them tickets."""
         rows = len(batch)
         keys, headers = batch.keys or [None] * rows, batch.headers or [b""] * rows
@@ -209,7 +209,7 @@ class FileOutbox(Outbox):
         self.bytes += sum(sizes) + MESSAGE_OVERHEAD_BYTES * rows
         names = batch.listed(batch.sessions), batch.listed(batch.senders)
         times, ns = batch.listed(batch.sent_at_us), [*batch.numbers(batch.ns)]
-        return Columns(tickets, *names, times, batch.bodies, keys, headers, sizes, [None] * rows, ns)
+        return SealedRows(tickets, *names, times, batch.bodies, keys, headers, sizes, [None] * rows, ns)
 
     def belong_to(self, system: str, *, is_moving: bool) -> None:
         """Record the file's system. A move keeps the numbers of the stored messages, but not those of skips and repeats."""
@@ -312,7 +312,7 @@ class FileOutbox(Outbox):
             self._batches.append(batch := FileBatch(first_n, self.last_n, self.last_n + 1 - first_n))
             self._changes.batches[batch] = None
 
-    def _contents_of(self, batch: FileBatch) -> tuple[SavedBatch, Columns]:
+    def _contents_of(self, batch: FileBatch) -> tuple[SavedBatch, SealedRows]:
         parts = [*batch.kept]
         for flow in self.all_flows:
             for stream, parcel in flow.parcels if flow.sealed_messages else ():
@@ -461,7 +461,7 @@ class FileOutbox(Outbox):
         self.sendable_n = min(self.sendable_n, ns[0] - 1)
         self.wake()
 
-    def keep(self, stream: Stream, columns: Columns) -> None:
+    def keep(self, stream: Stream, columns: SealedRows) -> None:
         columns = columns.where(ticket not in self.refusals for ticket in columns.tickets)
         for batch, _ in self._batches_of(columns.ns):
             batch.kept.append((stream, columns.numbered(batch.id, batch.last_n)))

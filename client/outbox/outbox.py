@@ -59,14 +59,14 @@ from trilogue.client.outbox.parcels import (
     OWNER,
     WIDTH,
     Attachment,
-    Columns,
     Parcel,
     PendingMessage,
     Prepare,
+    SealedRows,
     Stream,
     messages_in,
 )
-from trilogue.client.outbox.partition_flow import FORMER, Lane, PartitionFlow
+from trilogue.client.outbox.partition_flow import FORMER, PartitionFlow, StreamQueue
 from trilogue.client.outbox.submit_pacing import Pacer
 
 GIVEN_UP_BEFORE: Final = GivenUp("this message was given up, and that was already reported", False)
@@ -528,7 +528,7 @@ class Outbox:
         """Give no new message to this stream, whose numbers somebody else may have used."""
         self.streams = {role: one for role, one in self.streams.items() if one is not stream}
 
-    def report_restore(self, flow: PartitionFlow, lane: Lane, text: str) -> None:
+    def report_restore(self, flow: PartitionFlow, lane: StreamQueue, text: str) -> None:
         """Give up the messages of the lane and the open rows that have waiters. The log has refused those in flight."""
         messages = [message for parcel in lane.parcels for message in parcel.columns.messages()]
         messages += messages_in(flow.fields)
@@ -618,7 +618,7 @@ class Outbox:
     def changed(self, ns: Sequence[int]) -> None:
         """Note that these messages have changed their stream. They must not be submitted before the file says so too."""
 
-    def keep(self, stream: Stream, columns: Columns) -> None:
+    def keep(self, stream: Stream, columns: SealedRows) -> None:
         """Leave these messages, which are about to fail, to a next process. It may have another token or another system."""
 
     def give_up(self, ns: Collection[int], notify: OnDurable) -> None:

@@ -52,7 +52,7 @@ class PendingMessage(NamedTuple):
         return self.owner.waiter_of(self.ticket) if isinstance(self.owner, BulkPost) else self.owner
 
 
-class Columns(NamedTuple):
+class SealedRows(NamedTuple):
     """Sealed messages, in the order of their numbers: a list for each field of `PendingMessage`."""
 
     tickets: list[int]
@@ -66,19 +66,19 @@ class Columns(NamedTuple):
     owners: list[Any]
     ns: list[int]
 
-    def part(self, start: int, stop: int | None = None) -> Columns:
+    def part(self, start: int, stop: int | None = None) -> SealedRows:
         """Return the rows of a slice."""
-        return Columns._make(column[start:stop] for column in self)
+        return SealedRows._make(column[start:stop] for column in self)
 
-    def take(self, rows: Sequence[int]) -> Columns:
+    def take(self, rows: Sequence[int]) -> SealedRows:
         """Return these rows, in this order."""
-        return Columns._make([*map(column.__getitem__, rows)] for column in self)
+        return SealedRows._make([*map(column.__getitem__, rows)] for column in self)
 
-    def where(self, verdicts: Iterable[object]) -> Columns:
+    def where(self, verdicts: Iterable[object]) -> SealedRows:
         """Return the rows whose verdicts are true."""
         return self.take([*compress(count(), verdicts)])
 
-    def numbered(self, first_n: int, last_n: int) -> Columns:
+    def numbered(self, first_n: int, last_n: int) -> SealedRows:
         """Return the rows whose numbers are in this range."""
         start, stop = bisect_left(self.ns, first_n), bisect_right(self.ns, last_n)
         return self if stop - start == len(self.ns) else self.part(start, stop)
@@ -111,19 +111,19 @@ def end_of(fields: Fields, ticket: float) -> int:
     return WIDTH * bisect_right(range(TICKET, len(fields), WIDTH), ticket, key=fields.__getitem__)
 
 
-def sealed(fields: Fields, first_n: int) -> Columns:
+def sealed(fields: Fields, first_n: int) -> SealedRows:
     """Sort open rows by session, which makes a session's messages neighbours in the log, and number them."""
     if len(fields) == WIDTH:
-        return Columns._make([[field] for field in (*fields, first_n)])
+        return SealedRows._make([[field] for field in (*fields, first_n)])
     sessions = fields[SESSION::WIDTH]
     in_order = itemgetter(*sorted(range(len(sessions)), key=sessions.__getitem__))
     columns = ([*in_order(fields[at::WIDTH])] for at in range(WIDTH))
-    return Columns._make([*columns, [*range(first_n, first_n + len(sessions))]])
+    return SealedRows._make([*columns, [*range(first_n, first_n + len(sessions))]])
 
 
-def joined(parts: Sequence[Columns]) -> Columns:
+def joined(parts: Sequence[SealedRows]) -> SealedRows:
     """Return the rows of all parts, of which there must be at least one."""
-    return parts[0] if len(parts) == 1 else Columns._make([*chain(*lists)] for lists in zip(*parts, strict=True))
+    return parts[0] if len(parts) == 1 else SealedRows._make([*chain(*lists)] for lists in zip(*parts, strict=True))
 
 
 def fitting(sizes: Iterable[int], bytes_max: int, overhead_bytes: int = ROW_BYTES) -> int:
@@ -163,7 +163,7 @@ class Parcel:
         "was_first",
     )
 
-    def __init__(self, columns: Columns, submissions: int = 0) -> None:
+    def __init__(self, columns: SealedRows, submissions: int = 0) -> None:
         self.columns = columns
         self.size_bytes = sum(columns.sizes)
         self.submissions = submissions  # By this process.

@@ -1,7 +1,7 @@
 """Decides which messages to submit to a partition next, and interprets the responses.
 
 Pure: events are method calls that receive `now`, and `PartitionFlow.take` returns what to submit. A flow has the open rows of
-its log, and a `Lane` of parcels for each stream (``parcels``). An outbox in memory seals rows when they are due to be
+its log, and a `StreamQueue` of parcels for each stream (``parcels``). An outbox in memory seals rows when they are due to be
 submitted, and one with a file when it saves them.
 
 **Order.** A log keeps the order within a stream, because each submission names the number before it. Between streams the flow
@@ -49,11 +49,11 @@ from trilogue.client.outbox.parcels import (
     TICKET,
     WIDTH,
     Attachment,
-    Columns,
     Fields,
     Parcel,
     PendingMessage,
     Prepare,
+    SealedRows,
     Stream,
     end_of,
     fitting,
@@ -95,12 +95,12 @@ class FlowOwner(Protocol):
 
     def settle(self, flow: PartitionFlow, stream: Stream, parcel: Parcel, acked: wire.Acked) -> None: ...
 
-    def report_restore(self, flow: PartitionFlow, lane: Lane, text: str) -> None: ...
+    def report_restore(self, flow: PartitionFlow, lane: StreamQueue, text: str) -> None: ...
 
     def stop(self, flow: PartitionFlow, error: TrilogueError) -> None: ...
 
 
-class Lane:
+class StreamQueue:
     """The parcels of one stream for one log. The first `sent` are in flight."""
 
     __slots__ = ("is_held", "parcels", "sent", "stream", "tried_at", "tries")
@@ -131,7 +131,7 @@ class PartitionFlow:
         self.fields: Fields = []  # The open rows, by ticket.
         self.urgent: set[str] = set()  # The sessions that have an urgent one (``submit_pacing``).
         self.urgent_n = 0  # No later number is urgent.
-        self.lanes: dict[Stream, Lane] = {}
+        self.lanes: dict[Stream, StreamQueue] = {}
         self.sealed_messages = 0
         self.in_flight_messages = 0
         self.in_flight_bytes = 0
@@ -147,7 +147,7 @@ class PartitionFlow:
         self._is_paused = False
         self._is_oldest_next = False  # Side streams go first only every other time, so that they starve nothing.
         self._last_id = 0
-        self._repeats: deque[tuple[Lane, Parcel]] = deque()  # In flight, and due to be submitted again.
+        self._repeats: deque[tuple[StreamQueue, Parcel]] = deque()  # In flight, and due to be submitted again.
 
     @property
     def waiting(self) -> bool:
@@ -250,7 +250,7 @@ class PartitionFlow:
     def add(self, stream: Stream, parcel: Parcel) -> None:
         """Append a parcel to its lane. Small ones that follow each other become one."""
         if (lane := self.lanes.get(stream)) is None:
-            lane = self.lanes[stream] = Lane(stream)
+            lane = self.lanes[stream] = StreamQueue(stream)
         messages = len(parcel.columns.ns)
         self.sealed_messages += messages
         if lane.parcels and not parcel.submissions and not (last := lane.parcels[-1]).submissions:
@@ -294,11 +294,11 @@ class PartitionFlow:
         self._bound_urgent()
         return messages_in(rows_where(fields, is_dropped))
 
-    def drop_after(self, n: int) -> tuple[list[PendingMessage], list[tuple[Stream, Columns]]]:
+    def drop_after(self, n: int) -> tuple[list[PendingMessage], list[tuple[Stream, SealedRows]]]:
         """Remove and return all open rows, and the messages with numbers above `n`. None of them may be in flight."""
         fields, self.fields = self.fields, []
         self.urgent.clear()
-        dropped: list[tuple[Stream, Columns]] = []
+        dropped: list[tuple[Stream, SealedRows]] = []
         for stream, lane in self.lanes.items():
             while lane.parcels and (columns := lane.parcels[-1].columns).ns[-1] > n:
                 lane.parcels.pop()
@@ -343,7 +343,7 @@ class PartitionFlow:
             for parcel in lane.parcels:
                 parcel.id, parcel.outcome = 0, None
 
-    def _rewind(self, lane: Lane) -> None:
+    def _rewind(self, lane: StreamQueue) -> None:
         """Start again from the lane's first parcel. An ack of a parcel still counts until that is resubmitted."""
         for parcel in islice(lane.parcels, lane.sent):
             self.in_flight_messages -= len(parcel.columns.ns)
@@ -416,7 +416,7 @@ class PartitionFlow:
             return messages, 1
         return messages, sum(flow.waiting for flow in self._outbox.flows.values())
 
-    def _next(self) -> tuple[Lane | None, int]:
+    def _next(self) -> tuple[StreamQueue | None, int]:
         """Return the lane whose turn it is, and how many rows of its next parcel can be submitted."""
         if self.sealed_messages == self.in_flight_messages:
             return None, 0
@@ -429,7 +429,7 @@ class PartitionFlow:
                 return lane, rows
         return None, 0
 
-    def _sendable(self, lane: Lane, parcel: Parcel) -> int:
+    def _sendable(self, lane: StreamQueue, parcel: Parcel) -> int:
         """Return how many of a parcel's first rows are saved, have their attachments, and wait for no other stream."""
         outbox, columns = self._outbox, parcel.columns
         rows = bisect_right(columns.ns, outbox.sendable_n)
@@ -446,7 +446,7 @@ class PartitionFlow:
                     return row
         return rows
 
-    def _submit(self, lane: Lane, rows: int, bytes_max: int, now: float) -> wire.Submit:
+    def _submit(self, lane: StreamQueue, rows: int, bytes_max: int, now: float) -> wire.Submit:
         """Submit the lane's next parcel, or as many of its first `rows` as fit."""
         parcel = lane.parcels[lane.sent]
         columns = parcel.columns
@@ -464,7 +464,7 @@ class PartitionFlow:
         self._is_oldest_next = not self._is_oldest_next and lane.stream is not self._outbox.streams.get(MAIN)
         return self._sent(lane, parcel, batch, given_up, now)
 
-    def _contents(self, stream: Stream, columns: Columns) -> tuple[wire.Batch, Sequence[int]]:
+    def _contents(self, stream: Stream, columns: SealedRows) -> tuple[wire.Batch, Sequence[int]]:
         """Return the batch that stands for these messages, and its rows that are given up."""
         outbox = self._outbox
         given_up = [*compress(count(), map(outbox.refusals.__contains__, columns.tickets))] if outbox.refusals else []
@@ -477,7 +477,7 @@ class PartitionFlow:
         former = [*map(outbox.former.__getitem__, columns.ns)]
         return replace(columns.batch([origin for origin, _ in former]), ns=[n for _, n in former]), given_up
 
-    def _sent(self, lane: Lane, parcel: Parcel, batch: wire.Batch, given_up: Sequence[int], now: float) -> wire.Submit:
+    def _sent(self, lane: StreamQueue, parcel: Parcel, batch: wire.Batch, given_up: Sequence[int], now: float) -> wire.Submit:
         stream = lane.stream
         parcel.was_first = not lane.sent
         if lane.sent:
@@ -509,7 +509,7 @@ class PartitionFlow:
             next_due = min(next_due, due)
         return None if next_due == inf else next_due
 
-    def _repeat(self, lane: Lane) -> None:
+    def _repeat(self, lane: StreamQueue) -> None:
         room = self._limits.submit_bytes_max
         for parcel in islice(lane.parcels, lane.sent):
             room -= cost_bytes(len(parcel.columns.ns), parcel.size_bytes)
@@ -529,7 +529,7 @@ class PartitionFlow:
 
     # ------------------------------------------------------------------ responses
 
-    def _submitted_as(self, response: wire.Acked | wire.Refused) -> tuple[Lane, int] | None:
+    def _submitted_as(self, response: wire.Acked | wire.Refused) -> tuple[StreamQueue, int] | None:
         """Return the lane and the index of the parcel that a response concerns, or None if the response is outdated."""
         if response.id and response.epoch >= self.epoch:
             for lane in self.lanes.values():
@@ -585,7 +585,7 @@ class PartitionFlow:
             self._rewind(lane)
         return False
 
-    def _has_lost(self, lane: Lane, session: str) -> None:
+    def _has_lost(self, lane: StreamQueue, session: str) -> None:
         partition = partition_number(self.log)
         text = f"partition {partition} lacks messages that it had acked to this outbox, the last of them in session {session!r}"
         if self.was_restored:

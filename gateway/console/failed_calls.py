@@ -88,7 +88,7 @@ def _name_of(one: OpenFailedCall) -> dict[str, Any]:
     return {"class": class_name, "id": actor_id, "seq": one.note.seq or None, "failed_us": _failed_us(one)}
 
 
-class Batch(NamedTuple):
+class RetryRequest(NamedTuple):
     """A request to resume calls."""
 
     calls: list[UnfinishedCall]
@@ -96,11 +96,11 @@ class Batch(NamedTuple):
     choice: Choice | None
 
 
-def batch_of(request: Request) -> Batch:
+def batch_of(request: Request) -> RetryRequest:
     match json_body(request, BATCH_BYTES_MAX):
         case {"calls": list(calls), **more} if 0 < len(calls) <= BATCH_CALLS_MAX:
             included = Included(closed=more.get("include_closed") is True, refusals=True)
-            return Batch([*map(_call_named, calls)], included, choice_in(more))
+            return RetryRequest([*map(_call_named, calls)], included, choice_in(more))
     raise BadRequest(400, f"give 1 to {BATCH_CALLS_MAX} calls")
 
 

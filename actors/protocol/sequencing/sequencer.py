@@ -95,7 +95,7 @@ from trilogue.actors.protocol.sequencing.session_cache import (
     SessionStates,
     with_expired_keys_unused,
 )
-from trilogue.actors.protocol.sequencing.streams import Stream, Streams
+from trilogue.actors.protocol.sequencing.streams import Streams, StreamState
 from trilogue.actors.protocol.sequencing.submissions import Refusals, Submission
 from trilogue.actors.protocol.timing.log_clock import Times
 from trilogue.wire import Batch
@@ -444,7 +444,7 @@ class Sequencer:
         parked, failed = self._states.lookup_failed(asked)
         effects: list[Effect] = []
         for one in failed:
-            effects += self.streams.postpone(one.waiter) if type(one.waiter) is Stream else [one]
+            effects += self.streams.postpone(one.waiter) if type(one.waiter) is StreamState else [one]
         for source, item, *_ in parked:
             if isinstance(item, Mutation | Placement):
                 mutation = item if isinstance(item, Mutation) else Mutation(item.session)
@@ -469,7 +469,7 @@ class Sequencer:
                 effects += self.write(source, [item], now_us)
         states.ask_again()
         for one in states.loaded(ready):
-            effects += self.streams.advance(one.waiter) if type(one.waiter) is Stream else [one]
+            effects += self.streams.advance(one.waiter) if type(one.waiter) is StreamState else [one]
         return effects
 
     def _keys_over_us(self, now_us: int = 0) -> int:

@@ -61,7 +61,7 @@ _is_closed = attrgetter("properties.closed")
 _id_of = lru_cache(SECRETS_CACHED_MAX)(stream_id_of)
 
 
-class Stream:
+class StreamState:
     """What a writer knows of one stream."""
 
     __slots__ = ("id", "is_spoiled", "last_n", "last_position", "queue")
@@ -96,9 +96,9 @@ class Streams:
         self._queue = queue
         self._states = states
         self._bulk_keys_min = max(2, limits.session_keys_hot_max // BULK_KEYS_SHARE)
-        self._streams: OrderedDict[str, Stream] = OrderedDict()  # The least recently used comes first.
+        self._streams: OrderedDict[str, StreamState] = OrderedDict()  # The least recently used comes first.
         self._covers_upto = queue.committed  # The records of all other streams lie in the frames up to this one.
-        self._unknown: dict[str, Stream] = {}  # Those whose last numbers must be looked up.
+        self._unknown: dict[str, StreamState] = {}  # Those whose last numbers must be looked up.
         self._is_asking = False
         self._unanswered: set[tuple[Source, int]] = set()
         self._due: deque[tuple[int, Submission]] = deque()  # Each waits for the commit of a position.
@@ -121,7 +121,7 @@ class Streams:
             batch = Batch(sessions, batch.senders, f"/{stream.id}", batch.ns, 0, 0, batch.sent_at_us, batch.bodies)
             batch.keys, batch.headers = message.batch.keys, message.batch.headers
         else:
-            stream = Stream("")
+            stream = StreamState("")
             stream.last_n = 0
         one = Submission(source, message, batch, size_bytes, {**refusals, **invalid} if invalid else refusals)
         one.stream = stream
@@ -135,7 +135,7 @@ class Streams:
             return self._ask()
         return self.advance(stream)
 
-    def advance(self, stream: Stream) -> list[Effect]:
+    def advance(self, stream: StreamState) -> list[Effect]:
         """Decide the stream's submissions, until one must wait."""
         effects: list[Effect] = []
         while stream.queue:
@@ -174,11 +174,11 @@ class Streams:
         self._unanswered.discard((one.asker, one.id))
         return [one.answer()]
 
-    def postpone(self, stream: Stream, text: str = UNKNOWN_STATE_TEXT) -> list[Effect]:
+    def postpone(self, stream: StreamState, text: str = UNKNOWN_STATE_TEXT) -> list[Effect]:
         """Refuse all of the stream's waiting submissions for now, because no store has responded."""
         return [self._postpone_first(stream, Code.UNAVAILABLE, text) for _ in range(len(stream.queue))]
 
-    def _postpone_first(self, stream: Stream, code: Code, text: str) -> PostponedEffect:
+    def _postpone_first(self, stream: StreamState, code: Code, text: str) -> PostponedEffect:
         one = stream.queue.popleft()
         self.parked_bytes -= one.size_bytes
         self._unanswered.discard((one.asker, one.id))
@@ -186,7 +186,7 @@ class Streams:
 
     # ------------------------------------------------------------------ the cache of streams
 
-    def _stream(self, stream_id: str) -> Stream:
+    def _stream(self, stream_id: str) -> StreamState:
         streams = self._streams
         if (stream := streams.get(stream_id)) is not None:
             streams.move_to_end(stream_id)
@@ -195,7 +195,7 @@ class Streams:
             if not old.queue and old.last_position <= self._queue.committed_position:
                 self._covers_upto = self._queue.committed
                 del streams[old.id]
-        stream = streams[stream_id] = Stream(stream_id)
+        stream = streams[stream_id] = StreamState(stream_id)
         return stream
 
     def _ask(self) -> list[Effect]:
@@ -219,7 +219,7 @@ class Streams:
 
     # ------------------------------------------------------------------ retries
 
-    def _begin(self, stream: Stream, one: Submission, batch: Batch) -> int:
+    def _begin(self, stream: StreamState, one: Submission, batch: Batch) -> int:
         """Return how many of the first rows are retries."""
         if not stream.id:
             retries = len(batch)
@@ -234,7 +234,7 @@ class Streams:
     def recalled(self, retry: Retry, records: list[Numbered] | None) -> list[Effect]:
         """Take the originals of a retry, or None if no store could be read."""
         one: Any = retry.source
-        stream: Stream = one.stream
+        stream: StreamState = one.stream
         if not stream.queue or stream.queue[0] is not one:
             return []
         if records is None:
@@ -271,7 +271,7 @@ class Streams:
 
     # ------------------------------------------------------------------ new rows
 
-    def _number(self, stream: Stream, one: Submission, batch: Batch) -> bool:
+    def _number(self, stream: StreamState, one: Submission, batch: Batch) -> bool:
         """Give the new rows their records. Return False if some must wait for a lookup."""
         rows = len(batch)
         if stream.is_spoiled:

@@ -77,7 +77,7 @@ _decode: Final = msgspec.msgpack.Decoder(Bundle).decode
 _decode_senders: Final = msgspec.msgpack.Decoder(tuple[str | list[str], str | list[str]]).decode
 
 
-class SortedItems(NamedTuple):
+class FlatItems(NamedTuple):
     """Sorted entries or keys. Entries have one name and one origin each, whatever their own field `sender` says."""
 
     sessions: list[str]
@@ -87,22 +87,22 @@ class SortedItems(NamedTuple):
     origins: list[str]
 
     @classmethod
-    def joined(cls, sessions: list[str], items: Sequence[Packed]) -> SortedItems:
+    def joined(cls, sessions: list[str], items: Sequence[Packed]) -> FlatItems:
         """Join the items of these sessions. Entries then need `with_senders`."""
         return cls(sessions, [*accumulate(map(len, items))], b"".join(items), [], [])
 
-    def with_senders(self, senders: list[str], origins: list[str]) -> SortedItems:
+    def with_senders(self, senders: list[str], origins: list[str]) -> FlatItems:
         """Give the entries the names and the origins that they refer to in these lists."""
         own = senders_in(self.packed).tolist()
         return self._replace(senders=[*map(senders.__getitem__, own)], origins=[*map(origins.__getitem__, own)])
 
-    def part(self, start: int, stop: int, item_bytes: int) -> SortedItems:
+    def part(self, start: int, stop: int, item_bytes: int) -> FlatItems:
         """Return the items from `start` up to but excluding `stop`."""
         low, high = start * item_bytes, min(stop * item_bytes, len(self.packed))
         first, last = bisect_right(self.ends, low), bisect_left(self.ends, high)
         ends = [*map(sub, self.ends[first:last], repeat(low)), high - low]
         columns = self.packed[low:high], self.senders[start:stop], self.origins[start:stop]
-        return _new(SortedItems, (self.sessions[first : last + 1], ends, *columns))
+        return _new(FlatItems, (self.sessions[first : last + 1], ends, *columns))
 
     def bundles(self, item_bytes: int, bytes_max: int) -> Iterator[Bundle]:
         """Cut one or more items into bundles of about this size."""
@@ -245,7 +245,7 @@ class BundleTable:
             parts = dict(zip(bundle.sessions, (bundle.items[a:b] for a, b in pairwise([0, *bundle.ends])), strict=True))
             parts[session] = b"".join([own[k * size : (k + 1) * size] for k, value in enumerate(values) if value >= before])
             if parts := {name: items for name, items in parts.items() if items}:
-                rest = SortedItems.joined([*parts], [*parts.values()])
+                rest = FlatItems.joined([*parts], [*parts.values()])
                 rest = rest.with_senders(*bundle.sender_columns()) if size == ENTRY_BYTES else rest
                 self._write("REPLACE", segment, [row_id], [*rest.bundles(size, sys.maxsize)])
             else:

@@ -13,7 +13,7 @@ import numpy as np
 from numpy.typing import NDArray
 from zlib_ng.zlib_ng import crc32
 
-from trilogue.actors.index.bundles import Bundle, Position, SortedItems
+from trilogue.actors.index.bundles import Bundle, FlatItems, Position
 from trilogue.actors.index.entries import ENTRY_BYTES, KEY_BYTES, SEQ_WORD, TIME_WORD
 from trilogue.actors.index.filters import MASKS, NUMBERED, SPREAD, words_for
 from trilogue.actors.protocol.ids import is_streamed
@@ -74,16 +74,14 @@ class SortedItems(NamedTuple):
         times_us: Column = self.words[self.order, TIME_WORD].view(np.int64)
         return times_us
 
-    def items(self) -> SortedItems:
+    def items(self) -> FlatItems:
         counts, order = np.bincount(self.owners[self.order]), self.order.tolist() if self.senders else []
         ends = counts[counts > 0].cumsum() * 8 * self.words.shape[1]
         columns = ([*map(column.__getitem__, order)] for column in (self.senders, self.origins))
-        return SortedItems(
-            [*compress(self.sessions, counts.tolist())], ends.tolist(), self.words[self.order].tobytes(), *columns
-        )
+        return FlatItems([*compress(self.sessions, counts.tolist())], ends.tolist(), self.words[self.order].tobytes(), *columns)
 
 
-def sorted_keys(keys: SortedItems) -> SortedItems:
+def sorted_keys(keys: FlatItems) -> FlatItems:
     return SortedItems.of([Bundle(keys.sessions, keys.ends, bytes(keys.packed), b"")], KEY_BYTES).items()
 
 
@@ -94,7 +92,7 @@ class GrowingFilter:
         self._words = np.zeros(words_for(hashes_max), "<u8")
         self.hashes = 0
 
-    def add(self, items: SortedItems) -> None:
+    def add(self, items: FlatItems) -> None:
         if items.origins:
             hashes = np.array([*map(crc32, map(str.encode, items.sessions))], np.uint64)
             if numbered := {*filterfalse(is_streamed, {*items.origins})}:

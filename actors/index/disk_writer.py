@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Final
 import msgpack
 from zlib_ng.zlib_ng import crc32
 
-from trilogue.actors.index.bundles import Bundle, BundleTable, Position, SortedItems
+from trilogue.actors.index.bundles import Bundle, BundleTable, FlatItems, Position
 from trilogue.actors.index.disk_index import DiskIndex, Segment, numbering_of
 from trilogue.actors.index.entries import KEY_BYTES, LAST_SEQ_WORD, SEQ_WORD, IndexPart
 from trilogue.actors.index.folds import CountedFold
@@ -98,27 +98,27 @@ class DiskIndexWriter:
         yield from self._disk_index.folds.write(partition, folds)
         self._register(segment, made, [])
 
-    def _in_steps(self, table: BundleTable, items: Mapping[str, bytearray]) -> Iterator[SortedItems]:
+    def _in_steps(self, table: BundleTable, items: Mapping[str, bytearray]) -> Iterator[FlatItems]:
         """Yield the items in order, a few at a time. While the names are being sorted, a step has none."""
         from trilogue.actors.index.columns import sorted_keys
 
         step, item_bytes = self._limits.index_step_entries_max, table.item_bytes
         for names in _sorted(items, step):
             if not names:
-                yield SortedItems.joined([], [])
+                yield FlatItems.joined([], [])
             packed = [*map(items.__getitem__, names)]
             ends = [0, *accumulate(map(len, packed))]
             first = 0
             while first < len(names):
                 end = bisect_left(ends, ends[first] + step * item_bytes, first + 1)
-                some = SortedItems.joined(names[first:end], packed[first:end])
+                some = FlatItems.joined(names[first:end], packed[first:end])
                 some = sorted_keys(some) if table is self._disk_index.keys else some
                 total = len(some.packed) // item_bytes
                 steps = max(1, total // step)  # The last session may be long.
                 yield from (some.part(k * total // steps, (k + 1) * total // steps, item_bytes) for k in range(steps))
                 first = end
 
-    def _add(self, table: BundleTable, segment: int, items: SortedItems, made: GrowingFilter) -> None:
+    def _add(self, table: BundleTable, segment: int, items: FlatItems, made: GrowingFilter) -> None:
         """Write items that follow those which the segment has."""
         if not items.packed:
             return

@@ -96,11 +96,11 @@ def test_large_lookup_result_is_reported_over_several_event_loop_iterations() ->
 def test_looking_up_new_sessions_also_fetches_pages_of_existing_session_names() -> None:
     """Each new session allows one more page. A page that could not be read is requested again."""
     names, new = UncachedNames(1), [1, 5, [[0, {}, True, {}, True]] * 3, []]
-    first = Stores(new, [["a"], "b"], Unavailable("no store"))
+    first = Stores(new, [["a"], [], "b"], Unavailable("no store"))
     look_up(first, names=names)
     assert [(upto, read.start) for upto, read in first.asked[1:]] == [(5, ""), (5, "b")]
     assert not names.excludes("new")
-    second = Stores(new, [["b"], None])
+    second = Stores(new, [["b"], [], None])
     look_up(second, names=names)
     assert second.asked[1][1].start == "b"
     assert [*map(names.excludes, ("a", "b", "new"))] == [False, False, True]

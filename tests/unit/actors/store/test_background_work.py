@@ -54,7 +54,7 @@ def test_spare_store_rests_between_indexing_steps_unless_a_request_waits_for_the
 
 
 def test_closed_segments_are_summarised_even_while_the_index_is_behind(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    store = Store(tmp_path, limits=tuned(SMALL, index_batch_bytes=1))  # So each frame takes a tick of the clock.
+    store = Store(tmp_path, limits=SMALL)
     for k in range(200):
         store.append(run("s", 4 * k + 1))
     ticks = count()

@@ -29,16 +29,16 @@ def equal_clocks(monkeypatch: pytest.MonkeyPatch) -> None:
 def lost(monkeypatch: pytest.MonkeyPatch) -> list[Any]:
     """For each item in this list, a SessionActor closes the connection instead of responding to a WRITE."""
     losses: list[Any] = []
-    respond = Submissions._add_to_write
+    respond = Submissions.add_to_write
 
-    def respond_or_close(self: Submissions, write: Any, effect: Any) -> None:
+    def respond_or_close(self: Submissions, effect: Any) -> None:
         if losses:
             losses.pop()
-            write.asker.close("the response is lost")
+            effect.source.asker.close("the response is lost")
         else:
-            respond(self, write, effect)
+            respond(self, effect)
 
-    monkeypatch.setattr(Submissions, "_add_to_write", respond_or_close)
+    monkeypatch.setattr(Submissions, "add_to_write", respond_or_close)
     return losses
 
 

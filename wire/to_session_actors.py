@@ -94,7 +94,7 @@ class History(Request[tuple[HistoryPage, int]], tag=23):
     session: str
     after: int
     limit: int
-    size_bytes: Count | None = None  # An approximate limit, or `NO_BODIES`
+    size_bytes: Count | None = None  # An approximate limit
 
 
 class Newest(Request[tuple[HistoryPage, int]], tag=24):

@@ -36,7 +36,6 @@ from trilogue.actors.protocol.format.records import (
     GONE,
     KIND,
     OMITTED,
-    RUN,
     RUN_FIELDS,
     SENT_AT_US,
     SESSION,
@@ -310,26 +309,6 @@ class PartitionIndex:
             size += location.share_bytes
             if limit <= 0 or size >= bytes_max:  # The search for the next run would pass the entry of every edit before it.
                 break
-        return found
-
-    def runs_without_bodies(self, session: str, after: int, limit: int, bytes_max: int) -> list[Run] | int:
-        """Like `runs`, with senders and erasures alone. It reads no record."""
-        if after + 1 < (first := self.first_available(session)):
-            return first
-        found: list[Run] = []
-        upto, last_edited = after + limit, self.last_edited(session)
-        for location in self.locations_from(session, after + 1):
-            if after >= upto or bytes_max <= 0:
-                break
-            if not location.share_bytes:
-                return found or location.first_seq + location.messages
-            skipped = after + 1 - location.first_seq
-            count = min(upto - after, location.messages - skipped)
-            edits = self._in_force(session, after + 1, count) if after < last_edited else {}
-            run = Run(RUN, session, location.sender_id, location.first_n + skipped, after + 1, 0, [0] * count, [b""] * count)
-            found += edited(run, {seq: None for seq, edit in edits.items() if edit.erases})
-            bytes_max -= RECORD_OVERHEAD_BYTES + len(location.sender_id) + len(session)
-            after += count
         return found
 
     def item_at(self, session: str, location: RecordLocation, read: ReadRecord, *, is_part: bool = False) -> list[Any]:

@@ -13,7 +13,7 @@ from trilogue import wire
 from trilogue.actors.protocol.delivery.fan_out import SHORT_PAGE_MESSAGES_MAX
 from trilogue.actors.protocol.errors import TrilogueError
 from trilogue.actors.protocol.format.headers import compared_headers
-from trilogue.actors.protocol.format.records import ERASED, NO_BODIES
+from trilogue.actors.protocol.format.records import ERASED
 from trilogue.actors.replication.replicated_log import ReplicatedLog, StoresBehind
 from trilogue.actors.runtime.process import spawn
 
@@ -34,7 +34,7 @@ class PageReads:
     async def read(self, query: wire.PageRange) -> wire.HistoryPage:
         """Return the page. Raises `Unavailable` if no store responds."""
         pages: list[wire.HistoryPage] = []
-        if query.limit <= SHORT_PAGE_MESSAGES_MAX and query.size_bytes != NO_BODIES:
+        if query.limit <= SHORT_PAGE_MESSAGES_MAX:
             loop = asyncio.get_running_loop()
             if not self._wanted:
                 loop.call_soon(self._send)

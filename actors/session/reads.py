@@ -17,11 +17,7 @@ from trilogue import wire
 from trilogue.actors.net.connection import Connection
 from trilogue.actors.net.server import respond_later
 from trilogue.actors.protocol.errors import InvalidRange, Unavailable, UsageError
-from trilogue.actors.protocol.format.records import (
-    NO_BODIES,
-    TRIM,
-    TrimRecord,
-)
+from trilogue.actors.protocol.format.records import TRIM, TrimRecord
 from trilogue.actors.protocol.ids import RESERVED
 from trilogue.actors.protocol.sequencing.message_cache import SessionTail
 from trilogue.actors.protocol.sequencing.sequencer_events import HeadsRequestedEvent
@@ -43,12 +39,8 @@ class Reads:
 
     def history(self, connection: Connection, request: wire.History) -> None:
         session, after, limit = request.session, request.after, request.limit
-        size_bytes = self._limits.history_bytes_max if request.size_bytes is None else request.size_bytes
-        if (
-            after >= 0
-            and size_bytes != NO_BODIES
-            and self._answer_from_cache(connection, request.id, session, after, limit, size_bytes)
-        ):
+        size_bytes = request.size_bytes or self._limits.history_bytes_max
+        if after >= 0 and self._answer_from_cache(connection, request.id, session, after, limit, size_bytes):
             return
         check_read(self._partition, session, after, limit)
         respond_later(connection, request.id, partial(self._history, connection, session, after, limit, size_bytes))
@@ -95,7 +87,7 @@ class Reads:
         def admit(heads: list[int]) -> tuple[int, SessionTail | None]:
             [head] = heads
             depth = limit if after is None else head - after
-            return head, partition.tails.admit(session, head, depth) if depth <= limit and size_bytes != NO_BODIES else None
+            return head, partition.tails.admit(session, head, depth) if depth <= limit else None
 
         head, tail = await partition.load([session], admit)
         start = max(0, head - limit) if after is None else after

@@ -54,7 +54,7 @@ from trilogue.actors.protocol.delivery.pattern_pages import PageBuilder, PageQue
 from trilogue.actors.protocol.errors import Corrupt, ProtocolError, Unavailable
 from trilogue.actors.protocol.format.blocks import reader_batch_of
 from trilogue.actors.protocol.format.compacted_frame import find_record
-from trilogue.actors.protocol.format.records import NO_BODIES, Numbered, Run
+from trilogue.actors.protocol.format.records import Numbered, Run
 from trilogue.actors.protocol.format.spans import Link, last_index_of
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.name_filter import NameFilter
@@ -481,10 +481,7 @@ class StoreReader:
         pages: list[wire.HistoryPage] = []
         used_bytes, most_bytes = 0, self._limits.history_bytes_max
         for session, after, limit, size_bytes in _within_time_slice(wanted):
-            if size_bytes == NO_BODIES:
-                runs = index.runs_without_bodies(session, after, limit, most_bytes - used_bytes)
-            else:
-                runs = index.runs(session, after, limit, min(size_bytes, most_bytes - used_bytes), read)
+            runs = index.runs(session, after, limit, min(size_bytes, most_bytes - used_bytes), read)
             pages.append(page := runs if isinstance(runs, int) else reader_batch_of(runs) if runs else None)
             used_bytes += page.size_bytes if isinstance(page, wire.ReaderBatch) else 0
             if used_bytes >= min(target_bytes, most_bytes):

@@ -210,8 +210,7 @@ class History:
     async def messages(self, session: str, after: int, limit: int, size_bytes: int | None = None) -> tuple[list[Message], int]:
         """Return a gapless page of messages after seq `after`, and the session's last seq. At its end the page is empty.
 
-        Raises `HistoryTrimmed` if the next message was trimmed. If `size_bytes` is `NO_BODIES`, only the senders and the
-        erasures are certain to be there, so that large bodies cost nothing.
+        Raises `HistoryTrimmed` if the next message was trimmed.
         """
         batch, head = await self._page(session, after, limit, size_bytes)
         return [] if batch is None else MessagePage([batch]).messages(), head

@@ -71,8 +71,6 @@ FOLD = 17
 OMITTED = 18
 THINNED = 20
 FORMED = 32
-NO_BODIES: Final = 0
-"""As the size of a page, says that the reader needs only senders and erasures. The page may then have empty bodies."""
 EDIT_FORMS = {FORMED + form: form for form in BodyForm if form}
 """Maps each kind that tells readers an edit's form to that form. These kinds are never stored."""
 EDITS = {RUN: "", REPLACED: "replaced", ERASED: "erased", **dict.fromkeys(EDIT_FORMS, "replaced")}

@@ -71,7 +71,7 @@ from trilogue.client.calls.pending_schedules import ScheduledCall
 from trilogue.client.calls.references import ActorRef, SyncActorRef
 from trilogue.client.client import Client
 from trilogue.client.connection.state import ClientState
-from trilogue.client.direct.unread_counts import UnreadCount
+from trilogue.client.direct.read_positions import UnreadCount
 from trilogue.client.reading.following import PatternSubscription
 from trilogue.client.reading.shared_cursors import reshare
 from trilogue.client.reading.subscriptions import Subscription

@@ -55,9 +55,8 @@ from trilogue.client.connection.queries import SEQ_MAX, START, Since, check_coun
 from trilogue.client.connection.restores import RESTORED
 from trilogue.client.connection.routes import OtherSystem, Routes
 from trilogue.client.connection.state import ClientState, ClientStateTracker, States
-from trilogue.client.direct.batches import bodies_of
-from trilogue.client.direct.erasing_senders import erase_sent_by
-from trilogue.client.direct.unread_counts import UnreadCount
+from trilogue.client.direct.batches import bodies_of, erase_sent_by
+from trilogue.client.direct.read_positions import UnreadCount
 from trilogue.client.handler_writes import check_write, running_handler
 from trilogue.client.named_readers import NamedSubscription, forget_reader
 from trilogue.client.outbox.bulk_input import (

@@ -1,4 +1,4 @@
-"""Lists a member's rooms and a room's members, for back ends and for the gateway. ``direct.unread_counts`` counts."""
+"""Lists a member's rooms and a room's members, for back ends and for the gateway. ``direct.read_positions`` counts."""
 
 import asyncio
 import heapq
@@ -23,7 +23,7 @@ from trilogue.actors.protocol.sequencing.mutations import CREATE, Mutation, Muta
 from trilogue.actors.runtime.tasks import for_each
 from trilogue.client.connection.links import Links
 from trilogue.client.connection.queries import START, check_count
-from trilogue.client.direct.unread_counts import (
+from trilogue.client.direct.read_positions import (
     BATCH_ROOMS_MAX,
     COUNTED_MESSAGES_MAX,
     CountedRoom,

@@ -41,7 +41,7 @@ from trilogue.client.commit_io.forgetting import check_not_own_session
 from trilogue.client.connection.queries import SEQ_MAX, START, Since, check_count
 from trilogue.client.connection.state import ClientState
 from trilogue.client.direct.batches import bodies_of
-from trilogue.client.direct.unread_counts import UnreadCount
+from trilogue.client.direct.read_positions import UnreadCount
 from trilogue.client.handler_writes import check_write, running_handler
 from trilogue.client.outbox.bulk_input import Keys, ManyMessages, Messages, Senders, read_messages, with_headers
 from trilogue.client.outbox.deadlines import check_deadline

@@ -39,7 +39,7 @@ from trilogue.actors.protocol.errors import (
     Unavailable,
     WrongCluster,
 )
-from trilogue.actors.protocol.format.setbacks import Setbacks
+from trilogue.actors.protocol.format.marks import Setbacks
 from trilogue.actors.protocol.ids import PARTITIONS_MAX
 from trilogue.actors.protocol.layout import Layouts
 from trilogue.actors.protocol.limits import STORES_MAX

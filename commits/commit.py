@@ -31,7 +31,6 @@ from typing import Any, Final, NamedTuple
 import msgpack
 
 from trilogue.actors.protocol.errors import UsageError
-from trilogue.actors.protocol.format.call_standing import OpenWaits
 from trilogue.actors.protocol.format.grants import GRANTS, restored_name
 from trilogue.actors.protocol.format.handler_sessions import (
     CHECKPOINTS,
@@ -41,6 +40,7 @@ from trilogue.actors.protocol.format.handler_sessions import (
     STATES,
     TAKEOVERS,
     WORKERS,
+    OpenWaits,
     Results,
     Stall,
     alarms_prefix,
@@ -48,7 +48,7 @@ from trilogue.actors.protocol.format.handler_sessions import (
     plain_name,
 )
 from trilogue.actors.protocol.format.headers import Content, HeadedBody, joined, split
-from trilogue.actors.protocol.format.late_calls import LateCalls
+from trilogue.actors.protocol.format.idempotency_keys import LateCalls
 from trilogue.actors.protocol.format.stored_kinds import StoredKind
 from trilogue.actors.protocol.ids import RESERVED, partition_of, plain_text, sender_id_of
 from trilogue.actors.protocol.limits import Limits

@@ -30,7 +30,7 @@ from weakref import WeakKeyDictionary
 import pydantic
 
 from trilogue.actors.protocol.errors import UsageError
-from trilogue.actors.runtime.log_repeats import HANDLER_LOGS
+from trilogue.actors.runtime.event_log import HANDLER_LOGS
 from trilogue.values.class_changes.classes import attributes_of, is_own_package, set_attributes
 from trilogue.values.class_changes.unknown_fields import Path, owners_in, records_in
 from trilogue.values.codec import ValueCodec

@@ -5,8 +5,7 @@ from pathlib import Path
 from typing import Final
 
 from trilogue.actors.journal.identity import encode_identity
-from trilogue.actors.journal.media.memory_draft import MemoryDraft
-from trilogue.actors.journal.medium import Buffer, Identity, JournalBroken, JournalFull
+from trilogue.actors.journal.medium import Buffer, Identity, JournalBroken, JournalFull, MemoryDraft
 from trilogue.actors.protocol.errors import Corrupt
 from trilogue.actors.status import MediumStatus
 

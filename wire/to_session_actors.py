@@ -357,7 +357,7 @@ class GrantsResponse(NamedTuple):
 
 
 class Grants(Request[GrantsResponse], tag=230):
-    """Returns which grants have changed since `position`, and the confirmed heads of `sessions` (``grant_changes``)."""
+    """Returns which grants have changed since `position`, and the confirmed heads of `sessions` (``session.members``)."""
 
     partition: int
     position: GrantsPosition | None
@@ -484,7 +484,7 @@ class Layouts(Message, tag=184):
 
 
 class Move(Message, tag=220):
-    """Moves a replica from one store to another (``moves``)."""
+    """Moves a replica from one store to another (``replication.ensemble``)."""
 
     partition: int
     source: str

@@ -368,7 +368,7 @@ class Rewritten(LogRead[tuple[str, list[Any] | None]], tag=244):
     state: str
 
 
-# ---------------------------------------------------------------- the register (``voter_set``, ``votes``)
+# ---------------------------------------------------------------- the register (``register.votes``, ``votes``)
 
 type BallotFields = tuple[Ordinal, str]
 type ValueFields = tuple[Ordinal, bytes, bool]

@@ -1,7 +1,7 @@
 """Starts the lifetime of a call's idempotency key when the call ends. A store reads that time from the actor's commits.
 
 - A call has ended once the cursor of its actor's commit has reached its seq. That also holds for a deleted call.
-- If the commit that ended a call is gone, the newest commit bounds the time of that end (``late_calls``).
+- If the commit that ended a call is gone, the newest commit bounds the time of that end (``format.idempotency_keys``).
 - Index merges, compaction and folding keep an old key until its call has been over for a key's lifetime. They also keep it if
   the commits cannot be read.
 - An expired key stays for as long as its message does, so that its next use differs from this one (``restricted_calls``).
@@ -26,8 +26,7 @@ from trilogue.actors.protocol.format.handler_sessions import (
     plain_name,
     results_in_commit,
 )
-from trilogue.actors.protocol.format.idempotency_keys import KnownKey
-from trilogue.actors.protocol.format.late_calls import late_calls_in
+from trilogue.actors.protocol.format.idempotency_keys import KnownKey, late_calls_in
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.name_filter import ABOVE_ALL_NAMES
 

@@ -19,7 +19,7 @@ from trilogue.actors.index.entries import ENTRY, ENTRY_BYTES, EditEntry, FoldEnt
 from trilogue.actors.index.recent_sessions import HELD_ENTRY_BYTES, NUMBERED_BYTES, SESSION_BYTES, RecentSessions
 from trilogue.actors.protocol.errors import ProtocolError
 from trilogue.actors.protocol.format.compacted_frame import payload_of_records, records_at
-from trilogue.actors.protocol.format.folds import FoldedNumbers
+from trilogue.actors.protocol.format.folds import FoldedNumbers, last_index_of
 from trilogue.actors.protocol.format.records import (
     KEYED,
     RUN,
@@ -41,7 +41,6 @@ from trilogue.actors.protocol.format.records import (
     size_of,
     unpack_record,
 )
-from trilogue.actors.protocol.format.spans import last_index_of
 from trilogue.actors.protocol.format.watermarks import NO_WATERMARKS, Rules, Watermarks
 from trilogue.actors.protocol.ids import OUTBOX_ID_HEX_DIGITS, is_streamed
 from trilogue.actors.protocol.invariants import violated

@@ -9,7 +9,7 @@
   such a gap, it also drops each frame that the store has since replaced. The caller must ensure that nothing dropped is still
   needed.
 - The last segment is never compacted, because it is still growing.
-- Emptied frames merge into a span (``protocol.format.spans``) if no control record and no other frame of their log lies between
+- Emptied frames merge into a span (``format.folds``) if no control record and no other frame of their log lies between
   them. So a replay passes through the same states, apart from those within the span.
 """
 
@@ -36,6 +36,7 @@ from trilogue.actors.journal.medium import Identity, Medium, SegmentDraft, Segme
 from trilogue.actors.journal.summary import intact_headers, record_at, records_in, summary_path
 from trilogue.actors.protocol.errors import Corrupt, ProtocolError
 from trilogue.actors.protocol.format.compacted_frame import FLAG_COMPACTED, encode_at_location, header_of, is_compacted
+from trilogue.actors.protocol.format.folds import Link, Span
 from trilogue.actors.protocol.format.frames import (
     ALIGNMENT,
     ANY_FRAME_BYTES,
@@ -43,7 +44,6 @@ from trilogue.actors.protocol.format.frames import (
     Header,
     decode_header,
 )
-from trilogue.actors.protocol.format.spans import Link, Span
 from trilogue.actors.protocol.invariants import require
 
 STEP_BYTES: Final = 256 * 1024

@@ -7,9 +7,11 @@ A log is a sequence of *segments*, numbered from 1. Only the last one grows; the
 - A write that has returned is on disk. After `JournalFull`, the write did not happen. After `JournalBroken`, its outcome is
   unknown: all further writes stop, and the process exits.
 - Any thread may read. One thread appends. Closed segments are replaced by the store's reader thread.
+
+A `SegmentDraft` for storage backends that can replace a segment in one atomic write.
 """
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from itertools import pairwise
 from pathlib import Path
@@ -200,3 +202,34 @@ class SegmentReader:
     def damaged(self, offset: int, what: str) -> Corrupt:
         """Return the `Corrupt` error for damage at `offset`."""
         return self._source.damaged(self.number, offset, what)
+
+
+class MemoryDraft:
+    """A new version of a closed segment, buffered in memory. The `replace` callback stores it atomically."""
+
+    def __init__(self, source: Source, segment: int, replace: Callable[[int, bytearray], None]) -> None:
+        self._source = source
+        self._segment = segment
+        self._replace = replace
+        self._data = bytearray()
+
+    def write(self, data: bytes) -> None:
+        self._data += data
+
+    def finish(self, head: bytes) -> None:
+        self._data[: len(head)] = head
+
+    def sync(self, segment: int) -> int:
+        return len(self._data)
+
+    def read(self, segment: int, offset: int, size: int, *, cached: bool = True) -> bytes:
+        return bytes(self._data[offset : offset + size])
+
+    def damaged(self, segment: int, offset: int, what: str) -> Corrupt:
+        return self._source.damaged(segment, offset, f"in its new version: {what}")
+
+    def take_place(self) -> None:
+        self._replace(self._segment, self._data)
+
+    def discard(self) -> None:
+        self._data.clear()

@@ -1,7 +1,7 @@
 """A connection between two processes: messages, requests and responses.
 
 ``framing`` defines wire frames, ``trilogue.wire`` the messages, and ``handshake`` the opening exchange. The
-parts of a connection are ``byte_stream``, ``frame_reader``, ``frame_writer``, ``authentication`` and ``pending_requests``.
+parts of a connection are ``byte_stream``, ``frame_reader``, ``byte_stream``, ``handshake`` and ``pending_requests``.
 Rules:
 
 1. Messages are delivered only after the peer has proved that it knows the token.
@@ -21,14 +21,11 @@ from typing import Any, Final, NamedTuple, Protocol, cast
 from msgspec import Raw, msgpack, structs
 
 from trilogue import wire
-from trilogue.actors.net.authentication import Authentication
-from trilogue.actors.net.byte_stream import ByteStream
-from trilogue.actors.net.frame_reader import FrameReader
-from trilogue.actors.net.frame_writer import FrameWriter
+from trilogue.actors.net.byte_stream import ByteStream, FrameWriter
+from trilogue.actors.net.frame_reader import FrameReader, read_buffers
 from trilogue.actors.net.framing import NO_MESSAGE_TYPE, pack, pack_item, pack_large, unpack_array
-from trilogue.actors.net.handshake import Handshake
+from trilogue.actors.net.handshake import Authentication, Handshake
 from trilogue.actors.net.pending_requests import PendingRequests
-from trilogue.actors.net.read_buffers import read_buffers
 from trilogue.actors.net.tokens import Trust
 from trilogue.actors.protocol.errors import Forbidden, NotAuthorized, ProtocolError, TrilogueError, Unavailable
 from trilogue.actors.protocol.format.refusals import Code

@@ -6,24 +6,61 @@
 3. The accepting side *holds back* a peer's wire frames while the peer does not read its responses, has too many requests in
    flight, or is over its rate limits. The connecting side never holds back wire frames, so the two sides cannot deadlock.
 4. A long wire frame of a trusted peer gets a buffer of its own, into which the rest of it is read.
+
+The buffers into which the connections of one thread read their sockets.
 """
 
 import asyncio
+import threading
 from time import thread_time
 from typing import Final, Protocol
 
 from zlib_ng.zlib_ng import crc32
 
-from trilogue.actors.net.byte_stream import ByteStream
-from trilogue.actors.net.frame_writer import FrameWriter
+from trilogue.actors.net.byte_stream import ByteStream, FrameWriter
 from trilogue.actors.net.framing import MARK, PREFIX_BYTES, unpack_prefix, wrong_mark
-from trilogue.actors.net.read_buffers import read_buffers
 from trilogue.actors.protocol.errors import ProtocolError, TrilogueError, VersionMismatch
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.runtime.counters import Counts
 
+SHARED_BYTES: Final = 128 << 10
 LONG_FRAME_BYTES_MIN: Final = 32 << 10
 _NOTHING: Final = memoryview(b"")
+
+
+class ReadBuffers:
+    """`shared` takes any read, and is overwritten by the next one. A long wire frame borrows a buffer until it is whole."""
+
+    __slots__ = ("_spare", "shared")
+
+    def __init__(self) -> None:
+        self.shared = memoryview(bytearray(SHARED_BYTES))
+        self._spare = bytearray()  # A new buffer would first be filled with zeros.
+
+    def borrow(self, size_bytes: int) -> memoryview:
+        """Return a buffer of this size, with any contents."""
+        if size_bytes > len(self._spare):
+            return memoryview(bytearray(size_bytes))
+        spare, self._spare = self._spare, bytearray()
+        return memoryview(spare)[:size_bytes]
+
+    def give_back(self, buffer: memoryview) -> None:
+        """Keep the largest borrowed buffer for reuse."""
+        if isinstance(whole := buffer.obj, bytearray) and len(whole) > len(self._spare):
+            self._spare = whole
+
+
+class _OfThread(threading.local):
+    def __init__(self) -> None:
+        self.buffers = ReadBuffers()
+
+
+_of_thread: Final = _OfThread()
+
+
+def read_buffers() -> ReadBuffers:
+    """Return the buffers of the calling thread."""
+    return _of_thread.buffers
 
 
 class Receiver(Protocol):

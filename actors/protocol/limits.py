@@ -490,7 +490,7 @@ class Limits(FixedLimits):
 
     @property
     def late_call_us(self) -> int:
-        """A call that ends this long after it was stored is listed among its actor's ``late_calls``: 10 minutes by default."""
+        """A call that ends this long after it was stored is listed among its actor's late calls: 10 minutes by default."""
         return 1000 * self.key_honoured_ms // 144
 
     @property

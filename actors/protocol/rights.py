@@ -10,7 +10,7 @@ The system's own token may do everything. Any other token names a *principal* an
 3. A request that names several sessions needs the right for all of them. Submitted runs are checked individually. If a request
    has a pattern, that pattern matches only the sessions that the principal may read.
 4. The right to read or to write a durable actor's session allows read-only calls, and shows the principal's own calls
-   (``session.own_calls``). Only the right to read shows those of others.
+   (``session.call_results``). Only the right to read shows those of others.
 5. A principal that exceeds its rates is delayed, not refused.
 """
 

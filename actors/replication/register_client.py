@@ -12,7 +12,8 @@ It executes the effects of ``protocol.register.proposal``, and discovers, create
 4. If an acceptor does not know its voter set yet, this client sends it the set (FOUND) and retries the request once.
 5. Changing the voter set takes four steps. First, all of the register's keys are migrated to the current set. Then the next set
    is decided, its acceptors are notified, and the keys are migrated to it. Another process can finish an interrupted change.
-6. A majority decides each new voter set, except in a rescue (``voter_set``, rule 5). The rescue writes each key with `restore`.
+6. A majority decides each new voter set, except in a rescue (``register.votes``, rule 5). The rescue writes each key with
+   `restore`.
 """
 
 import asyncio
@@ -49,17 +50,22 @@ from trilogue.actors.protocol.register.proposal import (
     VersionConflict,
     VoteEvent,
 )
-from trilogue.actors.protocol.register.voter_set import (
+from trilogue.actors.protocol.register.votes import (
+    NO_BALLOT,
     VOTER_SET_KEY,
+    Ballots,
     KnownVoterSets,
+    Vote,
     VoterSet,
+    ballot_from,
+    check_key,
     decode_voter_set,
     encode_voter_set,
     following,
     founders_of,
+    vote_from_prepare,
     voter_set_from,
 )
-from trilogue.actors.protocol.register.votes import NO_BALLOT, Ballots, Vote, ballot_from, check_key, vote_from_prepare
 from trilogue.actors.protocol.timing.backoff import register_after_s
 from trilogue.actors.runtime.process import spawn
 

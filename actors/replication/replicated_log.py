@@ -8,7 +8,7 @@ has its own `PartitionWriter`. Rules:
    resumes.
 3. A writer sends each replica a heartbeat every `writer_ping_ms`, or `writer_rest_ping_ms` when idle. A store responds only to
    report another writer or corrupt frames. The writer backfills corrupt frames from other stores. The stores that are
-   not replicas get heartbeats in turn (``protocol.timing.heartbeats``).
+   not replicas get heartbeats in turn (``timing.failure_detector``).
 4. The attempt gets a `WriterTickEvent` every `tick_ms`. While the log is idle, ticks are rarer: one comes with each heartbeat,
    and one just before any other event. Ticks count only the time that this process ran, so a writer that was suspended or busy
    does not blame the delay on its stores (``protocol.timing.failure_detector``).
@@ -35,7 +35,7 @@ from trilogue.actors.protocol.format.inherited_frames import ending_of
 from trilogue.actors.protocol.format.records import SEALED, Inherited, Sealed, pack_records
 from trilogue.actors.protocol.format.refusals import Code
 from trilogue.actors.protocol.layout import Layout, Layouts, generation_of
-from trilogue.actors.protocol.register.voter_set import FOUNDERS, VoterSet, founders_of
+from trilogue.actors.protocol.register.votes import FOUNDERS, VoterSet, founders_of
 from trilogue.actors.protocol.replication.disk_space import SpaceReport
 from trilogue.actors.protocol.replication.ensemble import ReplicationOptions
 from trilogue.actors.protocol.replication.log_writer import LogWriter
@@ -56,15 +56,12 @@ from trilogue.actors.protocol.replication.writer_events import (
     WriterStoppedEffect,
     WriterTickEvent,
 )
-from trilogue.actors.protocol.timing.failure_detector import AwakeTime
-from trilogue.actors.protocol.timing.heartbeats import HeartbeatTargets
+from trilogue.actors.protocol.timing.failure_detector import AwakeTime, HeartbeatTargets
 from trilogue.actors.protocol.timing.log_clock import ClockReading
 from trilogue.actors.protocol.timing.slow_syncs import FramePacer
-from trilogue.actors.replication.disk_watch import DiskWatch
 from trilogue.actors.replication.register_client import RegisterClient
-from trilogue.actors.replication.space_watch import SpaceWatch
-from trilogue.actors.replication.store_links import StoreLinks
-from trilogue.actors.replication.store_queries import read_clocks, where
+from trilogue.actors.replication.store_links import StoreLinks, read_clocks, where
+from trilogue.actors.replication.store_reports import DiskWatch, SpaceWatch
 from trilogue.actors.replication.store_requests import StoreRequests, WriterIdentity
 from trilogue.actors.runtime.event_log import about
 from trilogue.actors.runtime.process import aligned_delay_s, end_process, guarded, spawn

@@ -5,18 +5,26 @@
    its address, and is up before Ray knows of it. Meanwhile, Ray is asked for the store's address every `store_ask_ray_ms`. That
    query can take seconds, so it runs in the background. Reconnecting must not wait for it, because the partition may have no
    other spare store.
+
+Asks several stores for the writers' addresses or for the current time, and merges their responses.
 """
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
+from functools import partial
 from typing import Any
 
 from trilogue import wire
 from trilogue.actors.config import AddressBook, SessionConfig, trust_of
+from trilogue.actors.net.addresses import newest
 from trilogue.actors.net.connection import Connection, OnMessage, Refused
 from trilogue.actors.net.dialling import connect
+from trilogue.actors.net.request_strategies import responses_within
 from trilogue.actors.protocol.errors import NotAuthorized, ProtocolError, Unavailable
+from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.replication.partition_record import Replica
+from trilogue.actors.protocol.timing.log_clock import ClockReading, median_reading
+from trilogue.actors.runtime.clocks import boot_us, wall_us
 from trilogue.actors.runtime.process import spawn
 
 
@@ -135,3 +143,47 @@ class StoreLinks:
             return connection, Replica(store, uuid, incarnation)
         connection.close()
         raise Unavailable(problem)
+
+
+async def where(stores: Iterable[Connection], limits: Limits, known: dict[str, Any]) -> dict[str, Any]:
+    """Build the response to WHERE: the fields in `known`, plus each partition's writer if any store responds."""
+    asks = [partial(_route, store) for store in stores]
+    routes = await responses_within(asks, limits.where_gather_ms / 1000, first_s=limits.hedge_ms / 1000)
+    return newest([known, *routes])
+
+
+async def _route(store: Connection) -> dict[str, Any]:
+    """Send WHERE to a store. Raises `Unavailable` if the store is not open yet and so does not know the writers."""
+    route = await store.request(wire.Where())
+    if "writers" not in route:
+        raise Unavailable(f"{store.peer} does not know the writers")
+    return route
+
+
+async def read_clocks(stores: Iterable[Connection], limits: Limits) -> ClockReading:
+    """Return the median of the stores' clocks (``protocol.timing.log_clock``).
+
+    It waits until a majority of the stores have responded, but for at most `hedge_ms`.
+
+    Raises `Unavailable` if no store responds in time.
+    """
+    asks = [partial(_offset, store) for store in stores]
+    offsets = await responses_within(asks, limits.hedge_ms / 1000, enough=len(asks) // 2 + 1)
+    if not offsets:
+        raise Unavailable("no store reported its clock: try again")
+    found = median_reading(offsets)
+    return found._replace(clock_us=boot_us() + found.clock_us)
+
+
+async def _offset(store: Connection) -> ClockReading:
+    """Return the store's clock minus the local `boot_us`. This offset stays valid while other responses are awaited.
+
+    The store read its clock at an unknown moment of the round trip, so a range of offsets is possible. The offset that is
+    nearest to this machine's wall clock is chosen. That choice keeps a message's `stored_at_us` from being earlier than the
+    time at which it was sent.
+    """
+    asked_us = boot_us()
+    reading = ClockReading(*await store.request(wire.Clock()))
+    answered_us = boot_us()
+    own_us = wall_us() - answered_us
+    return reading._replace(clock_us=min(max(own_us, reading.clock_us - answered_us), reading.clock_us - asked_us))

@@ -5,13 +5,15 @@
    stderr, which Ray saves and by default never prunes, until the process has written `STDERR_BYTES_MAX` there.
 3. At most `LOG_REPEATS_MAX` events of one kind are written per minute. The next event reports how many were suppressed.
 4. A failure to write the log is ignored.
+
+Bounds how many log lines of one kind are written per minute.
 """
 
 import contextlib
 import json
 import logging
 import os
-from collections.abc import Iterator, Mapping
+from collections.abc import Hashable, Iterator, Mapping
 from datetime import UTC, datetime
 from io import TextIOWrapper
 from itertools import islice, takewhile
@@ -22,16 +24,44 @@ from typing import Any, Final
 
 from trilogue.actors.log_records import original_message
 from trilogue.actors.printable import printable_text
-from trilogue.actors.protocol.limits import LOG_EVENTS_MAX, LOG_FILE_BYTES, LOG_TEXT_MAX, MIB
-from trilogue.actors.runtime.log_repeats import LogRepeats
+from trilogue.actors.protocol.limits import LOG_EVENTS_MAX, LOG_FILE_BYTES, LOG_REPEATS_MAX, LOG_TEXT_MAX, MIB
 from trilogue.actors.runtime.private_files import create_folder, private
 
+HANDLER_LOGS: Final = "trilogue.client.handlers"
+"""The documented parent of the loggers of workers."""
+KINDS_MAX: Final = 256
+"""Further kinds count as one."""
 type Event = dict[str, Any]
 LEVELS: Final = {"INFO": logging.INFO, "WARNING": logging.WARNING, "ERROR": logging.ERROR}
 STDERR_BYTES_MAX: Final = 1 * MIB
 
 about: Event = {}
 """Fields added to every event of this process."""
+
+
+class LogRepeats:
+    """Counts the lines of each kind, and admits `lines_max` a minute."""
+
+    def __init__(self, lines_max: int = LOG_REPEATS_MAX) -> None:
+        self._lines_max = lines_max
+        self._kinds: dict[Hashable, tuple[float, int]] = {}  # The start of the kind's current minute, and its count.
+
+    def suffix_of(self, kind: Hashable, now_s: float) -> str | None:
+        """Count a line. Return None to suppress it, or else what to append to it about the suppressed lines."""
+        if kind not in self._kinds and len(self._kinds) >= KINDS_MAX:
+            kind = None
+        began_s, count = self._kinds.get(kind, (now_s, 0))
+        left_out = 0
+        if now_s - began_s >= 60:
+            left_out = count - self._lines_max
+            began_s = now_s
+            count = 0
+        self._kinds[kind] = began_s, count + 1
+        if count >= self._lines_max:
+            return None
+        if left_out > 0:
+            return f" ({left_out:,} similar events were suppressed)"
+        return " (similar events are suppressed for a minute)" if count == self._lines_max - 1 else ""
 
 
 class EventLog(RotatingFileHandler):

@@ -14,7 +14,7 @@ builds the ``services``. They share one ``open_partition``, and each serves a fe
     own_calls           OWN_CALL
     read_only_calls     QUERY, ANSWER, WITHDRAW
 
-``frame_cutter`` decides when to write a frame, ``lookups`` loads uncached session state from stores, ``recalls`` reads the
-originals of retries, ``retention`` deletes old messages, ``class_names`` knows which sessions are durable actors, and
-``log_time`` is the clock.
+``open_partition`` decides when to write a frame, ``lookups`` loads uncached session state from stores, ``submissions`` reads
+the originals of retries, ``retention`` deletes old messages, ``class_names`` knows which sessions are durable actors, and
+``open_partition`` is the clock.
 """

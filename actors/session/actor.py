@@ -30,19 +30,19 @@ from trilogue.actors.protocol.delivery.named_limits import LimitTable
 from trilogue.actors.protocol.delivery.permits import PermitTable
 from trilogue.actors.protocol.delivery.result_waiters import ResultWaiters
 from trilogue.actors.protocol.errors import ProtocolError
+from trilogue.actors.protocol.format.marks import Setbacks
 from trilogue.actors.protocol.format.records import Sealed
 from trilogue.actors.protocol.format.refusals import Code
-from trilogue.actors.protocol.format.setbacks import Setbacks
 from trilogue.actors.protocol.layout import Layout, Layouts, generation_of, partition_number
-from trilogue.actors.protocol.register.voter_set import voter_set_from
+from trilogue.actors.protocol.register.votes import voter_set_from
 from trilogue.actors.protocol.replication.writer_events import MoveOrderedEvent, ReleaseOrderedEvent
 from trilogue.actors.protocol.retention_policy import rules_of
 from trilogue.actors.replication.replicated_log import ReplicatedLog
 from trilogue.actors.runtime.process import Usage, end_process, guarded, settle_process, spawn
 from trilogue.actors.runtime.tasks import shielded
-from trilogue.actors.session.folding import Folding
 from trilogue.actors.session.inheritance import Inheritance
 from trilogue.actors.session.open_partition import read_log_end
+from trilogue.actors.session.retention import Folding
 from trilogue.actors.session.router import Handlers, MessageRouter, NotHere
 from trilogue.actors.session.services import PartitionServices
 from trilogue.actors.session.throttle import Throttle

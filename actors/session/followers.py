@@ -9,21 +9,29 @@
   epoch.
 - **Restricted tokens.** A restricted token gets only the sessions that it may read, and is charged for the time that its pages
   take to build.
-- **Marks.** A request may carry the reader's mark, and is refused if the log does not have it (``log_marks``). Readers that use
+- **Marks.** A request may carry the reader's mark, and is refused if the log does not have it (``followers``). Readers that use
   the stores get their marks with MARK.
 - **Turns.** One commit may wake thousands of requests. They take turns, and pause for acks after each `TURN_S` of work.
   Requests with costly patterns have their own queue, which gets only a principal's share of the time, because a gateway's
   connection is not charged for its members.
+
+Gives out and checks the marks of one partition's log (``protocol.format.marks``). Rules:
+
+1. The stores know the CRC of every frame. Recent marks are cached, so a reader that keeps up causes no request to a store.
+2. A mark that the log does not have is refused.
+3. A frame beyond the end of the log may come from a newer writer, so it is refused only after the stores have confirmed this
+   writer's epoch.
+4. If a frame's CRC is not known on both sides, or was that of a parent whose copy is now in a span, its epoch decides.
 """
 
 import asyncio
 import contextlib
-from collections import Counter
+from collections import Counter, OrderedDict
 from collections.abc import Iterator
 from functools import partial
 from itertools import chain
 from time import thread_time
-from typing import Any
+from typing import Any, Final
 
 from trilogue import wire
 from trilogue.actors.net.connection import Connection
@@ -32,22 +40,84 @@ from trilogue.actors.protocol.delivery.pattern_index import PatternIndex
 from trilogue.actors.protocol.delivery.pattern_pages import FilterKey, PageBuilder, PageQuery
 from trilogue.actors.protocol.errors import InvalidRange, Unavailable
 from trilogue.actors.protocol.format.blocks import Messages, sessions_in
+from trilogue.actors.protocol.format.compacted_frame import header_of
+from trilogue.actors.protocol.format.inherited_frames import marker_in
 from trilogue.actors.protocol.format.marks import Mark
-from trilogue.actors.protocol.format.records import EXPIRY, FLOOR, KIND, SESSION, TRIM
+from trilogue.actors.protocol.format.records import EXPIRY, FLOOR, KIND, SESSION, TRIM, Inherited
 from trilogue.actors.protocol.format.refusals import Code
+from trilogue.actors.protocol.layout import generation_of, partition_number
 from trilogue.actors.protocol.sequencing.sequencer_events import (
     Effect,
     RecordCommittedEffect,
     RevisionChangedEffect,
 )
+from trilogue.actors.replication.replicated_log import ReplicatedLog
 from trilogue.actors.runtime.process import spawn
-from trilogue.actors.session.log_marks import LogMarks
 from trilogue.actors.session.open_partition import OpenPartition
 
+CACHED_MARKS_MAX: Final = 4096
+_ADVICE: Final = 'as after a restore from a backup or a rescue: read again from "start" or from "now"'
 SLICE_S = 0.02
 """The most CPU time that is spent on building one page of messages. It is limited because acks must wait meanwhile."""
 TURN_S = 0.005
 PAUSE_S = 0.001
+
+
+class LogMarks:
+    """The marks of a log that this process writes. The async methods raise `Unavailable` if no store responds."""
+
+    def __init__(self, log: ReplicatedLog) -> None:
+        self._log = log
+        self._number = partition_number(log.partition)
+        self._cached = OrderedDict[Mark, None]()
+
+    def newest(self) -> Mark:
+        """Return the mark of the last committed frame."""
+        return self._given(self._log.committed, self._log.committed_crc)
+
+    async def at(self, frame: int) -> tuple[Mark, int]:
+        """Return a frame's mark and epoch. Raises `InvalidRange` like `check_reached`."""
+        await self.check_reached(frame)
+        crc, epoch = await self._log.ask(wire.FrameCrc(frame)) if frame else (0, 0)
+        return self._given(frame, crc), epoch
+
+    async def check(self, mark: Mark) -> None:
+        """Raise `InvalidRange` if the log does not have this mark."""
+        if mark.frame and mark not in self._cached:
+            own, epoch = await self.at(mark.frame)
+            if own.header_crc and mark.header_crc:
+                is_ours = own.header_crc == mark.header_crc or await self._has_inherited(mark, epoch)
+            else:
+                is_ours = not mark.predates(epoch)
+            if not is_ours:
+                raise InvalidRange(f"partition {self._number} was set back to before the cursor, {_ADVICE}")
+            self._remember(mark)
+
+    async def _has_inherited(self, mark: Mark, epoch: int) -> bool:
+        """Return whether the mark is that of the frame from which this log's frame was copied."""
+        if not generation_of(self._log.partition):
+            return False
+        frames = await self._log.ask(wire.Frames(mark.frame, mark.frame))
+        if any(header_of(frame, len(frame)).is_span for frame in frames):
+            return not mark.predates(epoch)
+        crcs = [crc for marker in map(marker_in, frames) if isinstance(marker, Inherited) for crc in marker.crcs]
+        return mark.header_crc in crcs or (0 in crcs and not mark.predates(epoch))
+
+    async def check_reached(self, frame: int) -> None:
+        """Raise `InvalidRange` if the log ends before this frame (rule 3)."""
+        if frame > self._log.committed:
+            await self._log.confirm_epoch()
+            raise InvalidRange(f"the cursor is ahead of partition {self._number}, {_ADVICE}")
+
+    def _given(self, frame: int, crc: int | None) -> Mark:
+        return self._remember(Mark.given(frame, crc, self._log.epoch))
+
+    def _remember(self, mark: Mark) -> Mark:
+        self._cached[mark] = None
+        self._cached.move_to_end(mark)
+        if len(self._cached) > CACHED_MARKS_MAX:
+            self._cached.popitem(last=False)
+        return mark
 
 
 class _Turns:

@@ -23,13 +23,13 @@ from trilogue.actors.net.dialling import connect
 from trilogue.actors.net.request_strategies import retry_until
 from trilogue.actors.protocol.errors import Corrupt, TrilogueError, Unavailable
 from trilogue.actors.protocol.format.compacted_frame import header_of
+from trilogue.actors.protocol.format.folds import ChainFollower, expanded, span_of
 from trilogue.actors.protocol.format.frames import Header
 from trilogue.actors.protocol.format.inherited_frames import ChildFilter, marker_in
 from trilogue.actors.protocol.format.records import Inherited, Sealed
-from trilogue.actors.protocol.format.spans import ChainFollower, expanded, span_of
 from trilogue.actors.protocol.layout import Layout, partition_number
 from trilogue.actors.replication.replicated_log import ReplicatedLog
-from trilogue.actors.replication.space_watch import ASK_AGAIN_S
+from trilogue.actors.replication.store_reports import ASK_AGAIN_S
 from trilogue.actors.runtime.process import spawn
 from trilogue.actors.status import InheritanceStatus
 

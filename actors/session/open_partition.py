@@ -5,9 +5,24 @@
    Requests for a single session have a larger bound of their own, so that many share one lookup.
 3. A record that removes messages waits until the previous writer can no longer serve them from its cache (rule 5 of
    ``message_cache``).
+
+Decides when the sequencer's waiting records become a frame, and when clients must wait. Rules:
+
+1. If no frame is in flight, new records are sent in a frame immediately. While a frame is in flight, new records accumulate
+   until the next commit, or until they fill a frame. Frame size therefore adapts to the load without a timer. While syncs
+   are slow, they accumulate only until the pace allows the next frame (``protocol.timing.slow_syncs``).
+2. Submissions queue while they wait for a frame or for a session lookup. If the queue exceeds `waiting_bytes_max`, the actor
+   stops reading from clients until the queue has shrunk to half that limit.
+3. While a backup holds the partition (``backup_holds``), no frame is sent. The backup's connection is still read.
+4. The queue and the frames in flight each stay within the replicas' window (``protocol.replication.disk_space``). If a
+   replica becomes full while the queue is much longer, the process exits, because the queue would use up the reserve. Its
+   records are not acked, so their clients submit them to the next writer, which refuses them until there is room.
+
+The clock of a SessionActor: log time, which follows the stores' clocks (``protocol.timing.log_clock``).
 """
 
 import asyncio
+import contextlib
 import math
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from typing import Any, Final, NamedTuple
@@ -23,11 +38,13 @@ from trilogue.actors.protocol.delivery.feeds import Feeds
 from trilogue.actors.protocol.errors import Unavailable, UsageError
 from trilogue.actors.protocol.format.blocks import reader_runs_of
 from trilogue.actors.protocol.format.handler_sessions import move_state_name
+from trilogue.actors.protocol.format.marks import Setbacks
 from trilogue.actors.protocol.format.move_states import NO_MOVE, MoveStage, MoveState
-from trilogue.actors.protocol.format.records import ClockJumps, Numbered, Run, Unnumbered, unpack_record
-from trilogue.actors.protocol.format.setbacks import Setbacks
+from trilogue.actors.protocol.format.records import ClockJumps, Numbered, Run, Unnumbered, pack_records, unpack_record
 from trilogue.actors.protocol.ids import check_session
 from trilogue.actors.protocol.layout import Layout, partition_number
+from trilogue.actors.protocol.limits import Limits
+from trilogue.actors.protocol.replication.disk_space import BACKLOG_WINDOWS
 from trilogue.actors.protocol.sequencing.message_cache import LEASE_WAIT_S, Tails
 from trilogue.actors.protocol.sequencing.sequencer import Sequencer
 from trilogue.actors.protocol.sequencing.sequencer_events import (
@@ -37,15 +54,175 @@ from trilogue.actors.protocol.sequencing.sequencer_events import (
     LogRecordEvent,
     LookupResultEvent,
 )
-from trilogue.actors.protocol.timing.log_clock import ClockReading, Times
+from trilogue.actors.protocol.timing.log_clock import ClockReading, LogClock, Times
+from trilogue.actors.protocol.timing.slow_syncs import PACE_S_MIN
 from trilogue.actors.replication.replicated_log import ReplicatedLog
-from trilogue.actors.session.frame_cutter import FrameCutter
-from trilogue.actors.session.log_time import LogTime
-from trilogue.actors.session.lookups import Lookups, time_at_end
-from trilogue.actors.session.page_reads import PageReads
+from trilogue.actors.runtime.clocks import boot_us
+from trilogue.actors.runtime.process import end_process, guarded
+from trilogue.actors.runtime.tasks import Timer
+from trilogue.actors.session.lookups import Lookups, PageReads, time_at_end
 from trilogue.actors.session.router import NotHere
 
+GROWTH_BYTES: Final = 1024 * 1024
 SINGLE_LOADS_MAX: Final = 128
+
+
+class FrameCutter:
+    """Moves one partition's records from its sequencer to its log."""
+
+    def __init__(self, sequencer: Sequencer, log: ReplicatedLog, server: Server, limits: Limits) -> None:
+        self.is_paused = False  # whether the server's connections are not being read (rule 2)
+        self.has_grown = asyncio.Event()  # set after every `GROWTH_BYTES` of frames
+        self.log_bytes = 0  # the size of all payloads so far
+        self._grown_at_bytes = 0
+        self._sequencer = sequencer
+        self._log = log
+        self._server = server
+        self._limits = limits
+        self._loop = asyncio.get_running_loop()
+        self._cut = guarded(self._cut_now)
+        self._cut_is_due = False
+        self._pace_timer = Timer(self._cut)
+        self._held_by: set[Connection] = set()
+        self._has_checked_queue = False  # True once the queue was found to fit into a full replica's reserve.
+
+    def cut_soon(self) -> None:
+        """Send the waiting records in a frame: now if the log is idle, otherwise at the end of this event loop iteration."""
+        if self._log.is_idle:
+            self._cut_now()
+        else:
+            self.schedule_cut()
+
+    def schedule_cut(self) -> None:
+        """Send the frames that are due at the end of this event loop iteration."""
+        if not self._cut_is_due:
+            self._cut_is_due = True
+            self._loop.call_soon(self._cut)
+
+    def committed(self, upto: int) -> None:
+        """Handle a commit, after which the waiting records may be due."""
+        if self._log.pacer.sync_us:
+            self._log.pacer.committed(upto, self._loop.time())
+        if self._sequencer.queue.waiting_bytes:
+            self.schedule_cut()
+
+    def hold(self, backup: Connection) -> None:
+        """Send no frame until `release` (rule 3)."""
+        self._held_by.add(backup)
+        backup.resume_reading()
+
+    def release(self, backup: Connection) -> None:
+        """End a hold, and send the frames that are due."""
+        self._held_by.discard(backup)
+        self.schedule_cut()
+
+    def _is_paced_frame_due(self) -> bool:
+        """Return whether the waiting records may join the frames in flight. If it is too early, set the timer."""
+        due_s = self._log.pacer.due_s
+        if due_s - self._loop.time() <= PACE_S_MIN / 2:  # A timer would round this delay to zero, and fire repeatedly.
+            return True
+        self._pace_timer.at(due_s)
+        return False
+
+    def _may_cut_while_full(self) -> bool:
+        """Apply rule 4. Return False while the queue must wait for a store that may replace the full one."""
+        space = self._log.space
+        queued_bytes = self._sequencer.queue.waiting_bytes + self._sequencer.parked_bytes
+        if self._has_checked_queue or queued_bytes <= BACKLOG_WINDOWS * space.window_bytes + self._limits.body_bytes_max:
+            self._has_checked_queue = True
+        elif not space.may_replace:
+            log = self._log
+            end_process(f"partition {log.partition}, epoch {log.epoch}: clients must resubmit its queue, as {space.refusal}")
+        return self._has_checked_queue
+
+    def _cut_now(self) -> None:
+        """Propose the frames that are due (rule 1), and pause or resume reading from clients (rule 2)."""
+        self._cut_is_due = False
+        sequencer = self._sequencer
+        log = self._log
+        pacer = log.pacer
+        window_bytes = log.space.window_bytes
+        if not log.space.refusal:
+            self._has_checked_queue = False
+        elif not self._may_cut_while_full():
+            return
+        while sequencer.queue.waiting_bytes:
+            if not (
+                sequencer.is_frame_due(in_flight := log.frames_under_way) or (pacer.pace_us and self._is_paced_frame_due())
+            ):
+                break
+            if self._held_by or in_flight * self._limits.frame_bytes_target >= window_bytes or not (index := log.next_index):
+                break
+            records = sequencer.cut_frame(index)
+            payload = pack_records(records)
+            log.propose(payload, len(records))
+            self.log_bytes += len(payload)
+            if self.log_bytes - self._grown_at_bytes >= GROWTH_BYTES:
+                self._grown_at_bytes = self.log_bytes
+                self.has_grown.set()
+            self._server.counts.frames += 1
+            if pacer.sync_us:
+                pacer.proposed(index, self._loop.time())
+        if (queued_bytes := sequencer.queue.waiting_bytes + sequencer.parked_bytes) or self.is_paused:
+            self._regulate_reading(queued_bytes, min(self._limits.waiting_bytes_max, window_bytes))
+
+    def _regulate_reading(self, queued_bytes: int, queued_bytes_max: int) -> None:
+        if queued_bytes > queued_bytes_max and not self.is_paused:
+            self.is_paused = True
+            for connection in self._server.connections:
+                if connection not in self._held_by:
+                    connection.pause_reading()
+        elif self.is_paused and queued_bytes <= queued_bytes_max // 2:
+            self.is_paused = False
+            for connection in self._server.connections:
+                connection.resume_reading()
+
+
+class LogTime:
+    """The log-time clock. It resumes from the time of the log's last record, its clock jumps, and the stores' `reading`.
+
+    `notify` receives a `ClockJumps` record, and must append it to the log ahead of any later submission. Once it can, call
+    `synchronize` with the time of `reading`, and then `run`.
+    """
+
+    def __init__(
+        self,
+        log: ReplicatedLog,
+        limits: Limits,
+        last_us: int,
+        jumps: Times,
+        reading: ClockReading,
+        notify: Callable[[ClockJumps], None],
+    ) -> None:
+        self._log = log
+        self._limits = limits
+        self._notify = notify
+        self._clock = LogClock(last_us, jumps, reading, boot_us(), limits)
+
+    def now_us(self) -> int:
+        """Return the current log time in µs."""
+        return self._clock.now_us(boot_us())
+
+    def ago(self, age_us: int) -> int:
+        """Return the log time `age_us` before now."""
+        return self._clock.ago(age_us, boot_us())
+
+    @property
+    def ahead_s(self) -> float:
+        """Seconds by which log time is ahead of the stores' clocks."""
+        return round(self._clock.ahead_us(boot_us()) / 1_000_000, 1)
+
+    def synchronize(self, clock_us: int) -> None:
+        """Adjust to the stores' time `clock_us`, and log a clock jump if there was one."""
+        if (jumps := self._clock.look(clock_us, boot_us())) is not None:
+            self._notify(jumps)
+
+    async def run(self) -> None:
+        """Poll the stores' clocks. Never returns."""
+        while True:
+            await asyncio.sleep(self._limits.clock_look_ms / 1000)
+            with contextlib.suppress(Unavailable):
+                self.synchronize((await self._log.read_clocks()).clock_us)
 
 
 class LogEnd(NamedTuple):

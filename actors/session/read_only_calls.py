@@ -15,9 +15,8 @@ from typing import Final, NamedTuple, cast
 from trilogue import wire
 from trilogue.actors.net.connection import Connection
 from trilogue.actors.protocol.errors import ProtocolError, Unavailable
-from trilogue.actors.protocol.format.handler_sessions import COMMITS, name_in_partition, plain_name
+from trilogue.actors.protocol.format.handler_sessions import COMMITS, for_restricted, name_in_partition, plain_name
 from trilogue.actors.protocol.format.refusals import Code
-from trilogue.actors.protocol.format.shown_errors import for_restricted
 from trilogue.actors.protocol.ids import check_sender, check_session
 from trilogue.actors.protocol.rights import caller_name
 from trilogue.actors.protocol.sequencing.restricted_calls import name_refusal

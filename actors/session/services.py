@@ -33,26 +33,19 @@ from trilogue.actors.protocol.sequencing.sequencer_events import (
 )
 from trilogue.actors.replication.replicated_log import ReplicatedLog
 from trilogue.actors.session.backup_holds import BackupHolds
-from trilogue.actors.session.call_results import CallResults
+from trilogue.actors.session.call_results import CallResults, serve_own_call
 from trilogue.actors.session.class_names import ClassNames
-from trilogue.actors.session.contested_commits import ContestedCommits
 from trilogue.actors.session.followers import Followers
-from trilogue.actors.session.grant_changes import GrantChanges
-from trilogue.actors.session.list_and_seek import SessionSearch
-from trilogue.actors.session.members import Members
-from trilogue.actors.session.move_requests import MoveRequests
-from trilogue.actors.session.mutation_requests import MutationRequests
+from trilogue.actors.session.members import GrantChanges, Members
+from trilogue.actors.session.mutation_requests import MoveRequests, MutationRequests
 from trilogue.actors.session.open_partition import LogEnd, OpenPartition
-from trilogue.actors.session.own_calls import serve_own_call
 from trilogue.actors.session.read_only_calls import ReadOnlyCalls
 from trilogue.actors.session.readers import Readers
-from trilogue.actors.session.reads import Reads
-from trilogue.actors.session.recalls import Recalls
+from trilogue.actors.session.reads import Reads, SessionSearch
 from trilogue.actors.session.retention import Retention
 from trilogue.actors.session.router import Handlers, MessageRouter
-from trilogue.actors.session.signs_of_life import SignsOfLife
-from trilogue.actors.session.submissions import Submissions
-from trilogue.actors.session.worker_feed import WorkerFeed
+from trilogue.actors.session.submissions import Recalls, SignsOfLife, Submissions
+from trilogue.actors.session.worker_feed import ContestedCommits, WorkerFeed
 
 
 class PartitionServices:

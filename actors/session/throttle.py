@@ -1,4 +1,4 @@
-"""Slows a partition's heavy senders while a replica's background work is behind (``store.backlog``). Rules:
+"""Slows a partition's heavy senders while a replica's background work is behind (``store.pacing``). Rules:
 
 1. The replicas are asked only when the log has grown (`FrameCutter.has_grown`), so a lightly used system sends nothing.
 2. A connection that exceeds the limit (``protocol.replication.sender_limit``) is not read for a moment. Frames are not delayed,

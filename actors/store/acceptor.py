@@ -4,7 +4,7 @@ It serves VOTER_SET, FOUND, PREPARE and ACCEPT requests. ``protocol.register`` d
 
 - A response is sent only after its transaction has committed. The write-ahead log is synced per commit (`synchronous=FULL`).
 - The file and the acceptor's id are created in one transaction. A store whose directory was wiped therefore gets a new acceptor
-  id. It cannot vote in voter sets that name the old id (``protocol.register.voter_set``).
+  id. It cannot vote in voter sets that name the old id (``register.votes``).
 - A dedicated thread accesses the file and runs all queued requests in one transaction, so the event loop never blocks.
 - If a row fails its CRC or SQLite reports corruption, votes may be lost, so the acceptor never votes again (`Corrupt`).
 - Once an acceptor knows of a rescue, it stops voting in the voter sets from before the rescue. It still reports the values that
@@ -30,26 +30,24 @@ from trilogue.actors.net.connection import Connection, Refused
 from trilogue.actors.protocol.errors import Corrupt, DirectoryUnusable, WrongCluster
 from trilogue.actors.protocol.format.refusals import Code
 from trilogue.actors.protocol.limits import Limits
-from trilogue.actors.protocol.register.voter_set import (
-    KnownVoterSets,
-    VoterSet,
-    decode_voter_set,
-    encode_voter_set,
-    is_retired_era,
-    is_voter,
-    voter_set_from,
-)
 from trilogue.actors.protocol.register.votes import (
     EMPTY,
     NO_BALLOT,
     AcceptorCell,
     Ballot,
+    KnownVoterSets,
     Value,
+    VoterSet,
     accept,
     ballot_from,
     check_key,
+    decode_voter_set,
+    encode_voter_set,
+    is_retired_era,
+    is_voter,
     prepare,
     value_from,
+    voter_set_from,
 )
 from trilogue.actors.runtime.platforms import platform_problem
 from trilogue.actors.runtime.process import spawn

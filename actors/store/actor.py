@@ -5,7 +5,7 @@
 
 - All pending writes share one `append` and one `fdatasync`, after which the responses are sent (``write_queue``).
 - Reads run in a dedicated thread and see only committed frames.
-- When the disk is nearly full (or Redis is out of memory), the store has its writers refuse new messages (``space_keeper``). If
+- When the disk is nearly full (or Redis is out of memory), the store has its writers refuse new messages (``disk_reports``). If
   even its reserve runs out, it refuses appends and fences but serves reads. Once space is available, the process then exits,
   and the restarted process reopens the journal.
 - If the journal cannot be opened, every request is refused and `status` gives the reason. The process exits when a retry may
@@ -54,11 +54,10 @@ from trilogue.actors.runtime.tasks import shielded
 from trilogue.actors.status import StoreStatus
 from trilogue.actors.store.acceptor import Acceptor, set_aside
 from trilogue.actors.store.contents import StoreContents
-from trilogue.actors.store.disk_meter import DiskMeter
+from trilogue.actors.store.disk_reports import DiskMeter, SpaceKeeper
 from trilogue.actors.store.opening import Watched, check_identity, lock_when_free, open_journal, watch_unusable_store
 from trilogue.actors.store.reader import StoreReader, read_if_awaited
 from trilogue.actors.store.scrubber import FramesOnDisk, Scrubber
-from trilogue.actors.store.space_keeper import SpaceKeeper
 from trilogue.actors.store.write_queue import WriteBatch, WriteQueue
 
 logger = logging.getLogger(__name__)

@@ -21,7 +21,7 @@ from trilogue.actors.journal.control_records import (
     JoinRecord,
     Position,
 )
-from trilogue.actors.protocol.format.spans import Link
+from trilogue.actors.protocol.format.folds import Link
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.storage.partition_state import Fence, Interval, PartitionState
 from trilogue.actors.protocol.storage.store_state import StoreState, Write, WriteFill, WriteFrame, WriteJoin

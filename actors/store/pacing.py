@@ -2,7 +2,7 @@
 
 Pure: time is passed in. A partition's index is *warm* if the partition's next writer would query this store first.
 
-- *Urgent work.* While a request is waiting for an index, or a backlog keeps growing (``backlog``), the store does not pause.
+- *Urgent work.* While a request is waiting for an index, or a backlog keeps growing (``pacing``), the store does not pause.
 - *Writing.* While the store is writing, background work gets a quarter of the time, because it competes with appends.
 - *Lagging warm indexes.* Once the warm indexes have lagged for `BEHIND_S`, background work gets half of the time. If the
   indexing backlog still grows, the store stops pausing until the backlog has shrunk again. A takeover waits for the index, so
@@ -12,14 +12,34 @@ Pure: time is passed in. A partition's index is *warm* if the partition's next w
   pausing.
 - *Bursts.* After a burst of writes, a store still counts as writing for as long as the burst has lasted, from `QUIET_S_MIN` up
   to `QUIET_S_MAX`. The readers of that data come next, and need about as long.
+
+Decides whether a store's background work keeps up with its writes. Pure: the time and the counts are passed in.
+
+A store that is *pressed* stops pausing its background work (``pacing``). If it gets *behind* anyway, the writers slow their
+heavy senders (``protocol.replication.sender_limit``).
+
+- Only the growth of a backlog counts, not its size. So a rebuilt index or a large deletion slows nobody while it shrinks.
+- Work that cannot proceed, as on a full disk, is no backlog.
+- Indexing is behind once its backlog has stayed above its lowest point for `GROWING_S_MAX`. It is pressed after half of that.
+- Reclaiming is behind once the store has written half a segment more than it has freed, without ever running out of work. It is
+  pressed after half of that.
+- The same allowance applies to a sweep for folds (``session.retention``). It grows with each session that the sweep examines
+  and each record that it folds. The next sweep is due when the store has written what the last one's sessions allowed.
 """
 
+from dataclasses import dataclass
 from typing import Final, NamedTuple
 
 RESTS_WHILE_BUSY: Final = 3
 BEHIND_S: Final = 0.5
 QUIET_S_MIN: Final = 0.25
 QUIET_S_MAX: Final = 1.0
+GROWING_S_MAX: Final = 8.0
+SWEPT_SESSION_BYTES: Final = 8 * 1024
+FOLDED_RECORD_BYTES: Final = 32
+"""This is less than any record takes, so sweeps get shorter even if each uses its whole allowance."""
+SWEEP_SILENT_S_MAX: Final = 5.0
+"""A sweep counts as abandoned after this long without a request."""
 
 
 class Slice(NamedTuple):
@@ -72,3 +92,78 @@ class Pacing:
             return 0.0
         self._lowest_frames = done.warm_frames
         return done.took_s
+
+
+class _Lag:
+    """Measures for how long a number of unindexed frames has not reached a new low."""
+
+    def __init__(self) -> None:
+        self._lowest_frames = 0
+        self._since_s = 0.0
+
+    def growing_s(self, frames: int, now_s: float) -> float:
+        if frames <= self._lowest_frames or not self._lowest_frames:
+            self._lowest_frames = frames
+            self._since_s = now_s
+        return now_s - self._since_s
+
+
+@dataclass(slots=True)
+class _Sweep:
+    """One log's latest sweep."""
+
+    began_bytes: int  # What the store had written when it began.
+    earlier_credit_bytes: int
+    sessions: int = 0
+    active_until_s: float = 0.0
+
+
+class StoreBacklog:
+    """The backlog of one store. The reader thread reports the work, and any thread may ask."""
+
+    def __init__(self, segment_bytes: int) -> None:
+        self._allowed_bytes = segment_bytes // 2
+        self._warm = _Lag()
+        self._others = _Lag()
+        self._lowest_bytes = 0  # The least difference between written and freed bytes, while work remains.
+        self._used = 0.0  # The largest share of an allowance that is used.
+        self._sweeps: dict[int, _Sweep] = {}
+        self._credit_bytes = 0  # What all sweeps have added to the allowance. They share the store's time.
+
+    @property
+    def is_pressed(self) -> bool:
+        """Whether background work must run without pauses."""
+        return self._used > 1 / 2
+
+    def worked(self, done: Slice, unfreed_bytes: int, now_s: float) -> None:
+        """Note a slice of background work. `unfreed_bytes` is the total written, less the compactor's total progress."""
+        if not done.reclaims or unfreed_bytes < self._lowest_bytes:
+            self._lowest_bytes = unfreed_bytes
+        growing_s = max(self._warm.growing_s(done.warm_frames, now_s), self._others.growing_s(done.other_frames, now_s))
+        grown_bytes = unfreed_bytes - self._lowest_bytes
+        self._used = max(growing_s / GROWING_S_MAX, grown_bytes / self._allowed_bytes, done.merges_lag)
+
+    def sweep_began(self, log: int, written_bytes: int) -> None:
+        """Note the request for a sweep's first page."""
+        self._sweeps[log] = _Sweep(written_bytes, self._credit_bytes)
+
+    def swept(self, log: int, sessions: int, records: int, now_s: float, *, is_last: bool) -> None:
+        """Note a page that has examined so many sessions, and folded so many records."""
+        self._credit_bytes += sessions * SWEPT_SESSION_BYTES + records * FOLDED_RECORD_BYTES
+        if (sweep := self._sweeps.get(log)) is not None:
+            sweep.sessions += sessions
+            sweep.active_until_s = 0.0 if is_last else now_s + SWEEP_SILENT_S_MAX
+
+    def is_behind(self, written_bytes: int, now_s: float) -> bool:
+        """Return whether heavy senders must slow down."""
+        return self._used >= 1 or any(
+            written_bytes - sweep.began_bytes >= self._allowed_bytes + self._credit_bytes - sweep.earlier_credit_bytes
+            for sweep in self._sweeps.copy().values()
+            if now_s < sweep.active_until_s
+        )
+
+    def is_sweep_due(self, log: int, written_bytes: int) -> bool:
+        """Return whether enough was written to justify another sweep of the log, however long the last one took."""
+        if (sweep := self._sweeps.get(log)) is None:
+            return False
+        return written_bytes - sweep.began_bytes >= max(self._allowed_bytes, sweep.sessions * SWEPT_SESSION_BYTES)

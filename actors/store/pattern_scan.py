@@ -22,9 +22,9 @@ from trilogue.actors.protocol.delivery.pattern_changes import ChangePosition, ex
 from trilogue.actors.protocol.delivery.pattern_pages import NUMBER_END, PageBuilder, PageQuery, gap_of
 from trilogue.actors.protocol.format.blocks import reader_batch_of
 from trilogue.actors.protocol.format.compacted_frame import last_stored, payload_of_records
+from trilogue.actors.protocol.format.folds import last_index_of, span_of
 from trilogue.actors.protocol.format.frames import SPAN_VERSION, version_in
 from trilogue.actors.protocol.format.records import Run, TrimmedRun, TrimRecord, part_of
-from trilogue.actors.protocol.format.spans import last_index_of, span_of
 from trilogue.actors.protocol.format.watermarks import Rules, Watermarks
 from trilogue.actors.protocol.ids import HIDDEN
 from trilogue.actors.protocol.messages import Edit

@@ -15,7 +15,7 @@ All returned data is verified by its CRC. The same thread maintains the indexes 
 - *Summaries and compaction.* Closed segments are summarised (``journal.summary``) even while indexes lag, because a restart
   must read every segment that has no summary. Only the newest one waits while the store is writing, because summarising drops
   the cached pages that its readers need. Closed segments are compacted in small steps (``compactor``): when there is no other
-  work or the store is pressed (``backlog``), and otherwise in every `COMPACTS_EVERY_SLICES`-th step. So a busy store still
+  work or the store is pressed (``pacing``), and otherwise in every `COMPACTS_EVERY_SLICES`-th step. So a busy store still
   frees its disk.
 - *Bad frames.* `found_bad` is called in this thread for each unreadable frame, so that the frame is backfilled.
 - *Moving frames.* All other reads of the journal also run in this thread, because compaction moves frames in this thread.
@@ -54,21 +54,18 @@ from trilogue.actors.protocol.delivery.pattern_pages import PageBuilder, PageQue
 from trilogue.actors.protocol.errors import Corrupt, ProtocolError, Unavailable
 from trilogue.actors.protocol.format.blocks import reader_batch_of
 from trilogue.actors.protocol.format.compacted_frame import find_record
+from trilogue.actors.protocol.format.folds import Link, last_index_of
 from trilogue.actors.protocol.format.records import NO_BODIES, Numbered, Run
-from trilogue.actors.protocol.format.spans import Link, last_index_of
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.name_filter import NameFilter
 from trilogue.actors.runtime.clocks import wall_us
 from trilogue.actors.runtime.process import aligned_delay_s
-from trilogue.actors.store.backlog import StoreBacklog
-from trilogue.actors.store.catch_up import catch_up
-from trilogue.actors.store.changed_sessions import changed_sessions
 from trilogue.actors.store.compactor import Compactor
 from trilogue.actors.store.contents import StoreContents
 from trilogue.actors.store.frame_positions import FramePositions
-from trilogue.actors.store.pacing import Pacing, Slice
+from trilogue.actors.store.pacing import Pacing, Slice, StoreBacklog
 from trilogue.actors.store.pattern_scan import PatternScan, origin_of
-from trilogue.actors.store.retention_search import RetentionSearch
+from trilogue.actors.store.searches import RetentionSearch, catch_up, changed_sessions
 from trilogue.wire import SessionStateQuery
 
 logger = logging.getLogger(__name__)

@@ -15,7 +15,7 @@ from typing import Final
 
 from trilogue.actors.printable import printable_block
 from trilogue.actors.protocol.errors import LaunchError, UsageError
-from trilogue.actors.runtime.log_repeats import HANDLER_LOGS
+from trilogue.actors.runtime.event_log import HANDLER_LOGS
 from trilogue.cluster.terminal import one_line, write_lines
 
 PACKAGE_FOLDERS: Final = frozenset({"site-packages", "dist-packages"})

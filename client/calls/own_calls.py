@@ -1,11 +1,11 @@
-"""Reads one call with a token that may call its actor, but not read it. The SessionActor decides (``session.own_calls``)."""
+"""Reads one call with a token that may call its actor, but not read it. The SessionActor decides (``session.call_results``)."""
 
 from collections.abc import Iterable
 from typing import Any
 
 from trilogue import wire
 from trilogue.actors.protocol.errors import Forbidden, HistoryTrimmed
-from trilogue.actors.protocol.format.call_standing import Standing
+from trilogue.actors.protocol.format.handler_sessions import Standing
 from trilogue.actors.protocol.format.records import RUN, Run
 from trilogue.client.connection.links import Links
 from trilogue.client.connection.queries import SEQ_MAX, History

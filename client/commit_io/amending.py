@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 
 from trilogue.actors.protocol.errors import Unavailable
 from trilogue.actors.protocol.format.handler_sessions import may_be_actor
-from trilogue.actors.protocol.format.late_calls import with_amended_calls
+from trilogue.actors.protocol.format.idempotency_keys import with_amended_calls
 from trilogue.actors.runtime.clocks import wall_us
 from trilogue.client.commit_io.chunk_io import write_chunks
 from trilogue.client.commit_io.partition_io import PartitionAccess

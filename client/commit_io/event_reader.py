@@ -18,8 +18,7 @@ from typing import Any, Final, NamedTuple
 
 from trilogue.actors.net.request_strategies import retry_until
 from trilogue.actors.protocol.errors import HistoryTrimmed, NoResult
-from trilogue.actors.protocol.format.call_standing import ENDED, Standing
-from trilogue.actors.protocol.format.handler_sessions import STOPPED_OUTCOME
+from trilogue.actors.protocol.format.handler_sessions import ENDED, STOPPED_OUTCOME, Standing
 from trilogue.actors.protocol.layout import Layout
 from trilogue.actors.runtime.clocks import time_of
 from trilogue.client import ownership

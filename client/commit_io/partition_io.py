@@ -20,6 +20,7 @@ from trilogue.actors.protocol.delivery.permits import HOST_PARTITION
 from trilogue.actors.protocol.errors import ConflictingRetry, Forbidden, NumberTooHigh, TrilogueError, Unavailable
 from trilogue.actors.protocol.format.blocks import reader_runs_of
 from trilogue.actors.protocol.format.compacted_frame import header_of, is_compacted, payload_of_records
+from trilogue.actors.protocol.format.folds import last_index_in
 from trilogue.actors.protocol.format.frames import ANY_FRAME_BYTES
 from trilogue.actors.protocol.format.handler_sessions import CHECKPOINTS
 from trilogue.actors.protocol.format.records import (
@@ -34,13 +35,12 @@ from trilogue.actors.protocol.format.records import (
     size_of,
     unpack_items,
 )
-from trilogue.actors.protocol.format.spans import last_index_in
 from trilogue.actors.protocol.ids import HIDDEN, RESERVED, check_session, is_imported_id, partition_of, sender_of
 from trilogue.actors.protocol.layout import Layout
 from trilogue.actors.protocol.sequencing.conditional_writes import RunOutcome
 from trilogue.actors.protocol.sequencing.mutations import ANY, DELETE, Mutation, MutationResult
 from trilogue.actors.protocol.sequencing.placements import IMPORT_SENDER
-from trilogue.actors.runtime.log_repeats import HANDLER_LOGS
+from trilogue.actors.runtime.event_log import HANDLER_LOGS
 from trilogue.actors.status import BlockingCall
 from trilogue.client.connection.queries import History
 from trilogue.client.parts import ClientParts

@@ -8,6 +8,12 @@ A client does bulk work while its outbox holds `BULK_BYTES`, or while it reads p
 Heavy clients that start together count as light users until they have declared their work. So the limit ends as soon as each
 partition that reported a light user reports none. A partition without a light user notifies an open link when one appears, so
 that declaration only needs renewing, every `RENEW_S`. With many partitions, more frequent ones would outnumber the submissions.
+
+Keeps a link from queueing reads behind those that nobody awaits any more.
+
+A SessionActor serves a read even if its caller has timed out or disconnected. Callers that then try again would lengthen its
+queue without bound. So after `answers_max` abandoned reads, a link sends a PING, whose response shows that the SessionActor has
+taken in all earlier requests. New reads wait for that response in the client, where abandoning them costs nothing.
 """
 
 import asyncio
@@ -18,8 +24,8 @@ from typing import Final
 
 from trilogue import wire
 from trilogue.actors.net.connection import Connection, Refused
-from trilogue.actors.protocol.errors import TrilogueError
-from trilogue.actors.protocol.limits import KIB
+from trilogue.actors.protocol.errors import TrilogueError, Unavailable
+from trilogue.actors.protocol.limits import KIB, Limits
 from trilogue.actors.runtime.tasks import Tasks
 from trilogue.client.connection.routes import Routes
 from trilogue.client.outbox.bulk_window import MESSAGE_BYTES_MIN, BulkWindow, cost_bytes
@@ -34,6 +40,7 @@ LOOK_S: Final = 0.25
 RENEW_S: Final = 1.0
 YIELDS_S: Final = 1.0
 """How long a client keeps yielding after a partition has reported a light user, if no other response follows."""
+READS: Final = frozenset({wire.History, wire.Newest, wire.Heads, wire.Extents, wire.List, wire.Seek})
 
 
 class BulkWork:
@@ -141,3 +148,41 @@ class BulkWork:
         self._outbox.window.is_on = is_yielding
         if was_yielding:  # The window may be free without an ack: it has been lifted, or a partition has stalled.
             self._pump()
+
+
+class AbandonedReads:
+    """Counts the abandoned reads of one link."""
+
+    def __init__(self, limits: Limits, tasks: Tasks) -> None:
+        self.is_holding = False  # True while new reads must call `wait`.
+        self._limits = limits
+        self._tasks = tasks
+        self._count = 0
+        self._waiting: dict[asyncio.Future[None], None] = {}
+
+    def add(self, connection: Connection) -> None:
+        """Count a read that has ended without its response."""
+        self._count += 1
+        if self._count >= self._limits.answers_max and not self.is_holding and not connection.closed:
+            self.is_holding = True
+            self._tasks.spawn(self._hold(connection), "trilogue-abandoned-reads")
+
+    async def wait(self) -> None:
+        """Wait until reads may be sent again."""
+        turn: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self._waiting[turn] = None
+        try:
+            await turn
+        finally:
+            del self._waiting[turn]
+
+    async def _hold(self, connection: Connection) -> None:
+        try:
+            with contextlib.suppress(Unavailable, Refused):
+                await connection.request(wire.Ping())
+        finally:
+            self._count = 0
+            self.is_holding = False
+            for turn in reversed(self._waiting):  # The newest callers are the most likely to await their responses.
+                if not turn.done():
+                    turn.set_result(None)

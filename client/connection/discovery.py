@@ -2,23 +2,27 @@
 cluster, the system of its program (``programs``), the default run file (``projects``), and the Ray cluster at RAY_ADDRESS.
 
 Only an argument takes precedence over a test's system. Ray is used in this process only if the program has imported it.
+
+Asks a Ray cluster where its system runs. A child process does so, because a program can connect to Ray only once.
 """
 
 import asyncio
 import contextlib
 import json
 import os
+import socket
+import subprocess
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from functools import partial
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from trilogue.actors.net import in_memory
 from trilogue.actors.net.request_strategies import first_response
 from trilogue.actors.net.tokens import Trust, read_token
 from trilogue.actors.protocol.errors import NotAuthorized, Unavailable, UsageError
-from trilogue.actors.protocol.limits import RAY_ANSWER_S, RAY_HEDGE_S
+from trilogue.actors.protocol.limits import DEFAULT_LIMITS, RAY_ANSWER_S, RAY_HEDGE_S
 from trilogue.actors.text_files import read_text
 from trilogue.client import ownership
 from trilogue.client.addresses import split_addresses
@@ -27,8 +31,21 @@ from trilogue.client.connection.programs import Use, programs_records, ray_job
 from trilogue.client.connection.projects import all_run_files, default_run_file, several_systems
 from trilogue.client.connection.projects import run_file as run_file
 from trilogue.client.connection.ray_calls import await_ray
-from trilogue.client.connection.ray_lookup import ask_supervisors
 
+LOOKUP_S_MAX: Final = 45.0
+_MARK: Final = "trilogue-where:"
+_PROGRAM: Final = f"""
+import contextlib, json, sys, ray
+from trilogue.cluster.running.local_nodes import prepare_for_node
+address, namespace, *names = sys.argv[1:]
+ray.init(address=prepare_for_node(address), log_to_driver=False)
+calls = []
+for name in names:
+    with contextlib.suppress(ValueError):
+        calls.append(ray.get_actor(name, namespace).where.remote())
+print({_MARK!r} + json.dumps(ray.get(ray.wait(calls)[0][0]) if calls else None), flush=True)
+"""
+_ENVIRONMENT: Final = {"RAY_USAGE_STATS_ENABLED": "0", "RAY_ENABLE_UV_RUN_RUNTIME_ENV": "0"}
 RAY_NAMESPACE = "trilogue"
 SUPERVISORS = ("supervisor", "supervisor-2")
 RECHECK_S_MAX = 2 * RAY_HEDGE_S
@@ -37,6 +54,37 @@ _ON_RAY = (
     ". This Ray has no system. A task finds one that runs in its program's process (in_process=True) only on that machine, "
     "and only if the program has started Ray, or had joined it before the launch"
 )
+
+
+def ask_supervisors(address: str, namespace: str, names: Sequence[str]) -> dict[str, Any]:
+    """Return the discovery record of the first Supervisor that responds. Blocks. Raises `Unavailable`."""
+    ray = f"the Ray at RAY_ADDRESS={address}"
+    if "://" in address:
+        raise Unavailable(f"RAY_ADDRESS={address} is no head's HOST:PORT: set TRILOGUE_ADDRESS and TRILOGUE_TOKEN_FILE")
+    host, _, port = address.rpartition(":")
+    try:
+        if port.isdecimal():  # Ray itself would retry for over a minute.
+            socket.create_connection((host.strip("[]"), int(port)), DEFAULT_LIMITS.ray_connect_ms / 1000).close()
+        done = subprocess.run(
+            [sys.executable, "-c", _PROGRAM, address, namespace, *names],
+            env=os.environ | _ENVIRONMENT,
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            text=True,
+            timeout=LOOKUP_S_MAX,
+            check=False,
+        )
+    except (OSError, OverflowError, subprocess.TimeoutExpired) as error:
+        raise Unavailable(f"{ray} does not respond ({getattr(error, 'strerror', None) or 'no answer'})") from None
+    answer = next((line.removeprefix(_MARK) for line in done.stdout.splitlines() if line.startswith(_MARK)), None)
+    if answer is None:
+        raise Unavailable(f"{ray} cannot be asked for its system: {done.stderr.strip().rpartition(chr(10))[2]}")
+    where: dict[str, Any] | None = json.loads(answer)
+    if where is None:
+        raise Unavailable(
+            f"{ray} runs no trilogue system: start one with `trilogue up --ray-address`, or set TRILOGUE_NAME to its name"
+        )
+    return where
 
 
 class DiscoveredSystem(NamedTuple):

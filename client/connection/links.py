@@ -13,7 +13,7 @@ and delivered messages back to subscribers.
 - *Look-ups.* While a response is due and nothing arrives, the link looks up the partition's writer every 300 ms. If the
   partition has moved, the link closes the connection. While the SessionActor reports that it is waiting for a store, the link
   also looks up the writer with each ping. The first look-up comes later if recent responses were slow
-  (``protocol.timing.response_time``).
+  (``timing.failure_detector``).
 - *Requests.* A request is retried, at a new address if needed, until its deadline. A permanent refusal is raised immediately.
   An open connection loses nothing, so a request is repeated there only after a refusal, and not because its response is slow.
 - A client that has never reached the system still accepts messages. They wait until the partitions are known.
@@ -41,8 +41,7 @@ from trilogue.actors.protocol.layout import Layout, partition_number
 from trilogue.actors.protocol.messages import Message
 from trilogue.actors.protocol.timing.backoff import reconnect_after_s
 from trilogue.actors.runtime.tasks import Tasks, Timer
-from trilogue.client.connection.abandoned_reads import READS, AbandonedReads
-from trilogue.client.connection.bulk_work import BULK_BYTES, BULK_MESSAGES, BulkWork
+from trilogue.client.connection.bulk_work import BULK_BYTES, BULK_MESSAGES, READS, AbandonedReads, BulkWork
 from trilogue.client.connection.routes import Divided, Route, Routes
 from trilogue.client.connection.state import ClientStateTracker
 from trilogue.client.outbox.outbox import Outbox

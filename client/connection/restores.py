@@ -11,7 +11,7 @@ from typing import Final
 
 from trilogue.actors.net.connection import Connection
 from trilogue.actors.protocol.errors import ProofOfLoss
-from trilogue.actors.protocol.format.setbacks import NO_SETBACKS, Setbacks
+from trilogue.actors.protocol.format.marks import NO_SETBACKS, Setbacks
 
 RESTORED: Final = (
     "the system was restored from a backup, so messages that this client has sent or read may be gone, and their seqs are used "

@@ -40,7 +40,7 @@ from trilogue.actors.protocol.ids import PARTITIONS_MAX
 from trilogue.actors.protocol.layout import GENERATIONS_MAX, Layout
 from trilogue.actors.protocol.limits import ADDRESSES_MAX, WHERE_AT_ONCE, Limits
 from trilogue.actors.protocol.timing.backoff import ReconnectPacer
-from trilogue.actors.protocol.timing.response_time import ResponseTime
+from trilogue.actors.protocol.timing.failure_detector import ResponseTime
 from trilogue.actors.runtime.tasks import Tasks, Timer, shielded
 from trilogue.client.connection.discovery import DiscoveredSystem
 from trilogue.client.connection.restores import RestoreWatch

@@ -5,22 +5,27 @@
    recognized, whichever process sends it.
 3. A batch without a key is sent under a random sender id, called a *channel* (see ``mutation_requests``). If the call ends
    without a response, the next call with the same arguments reuses that channel, and so the SessionActor recognizes the repeat.
+
+Erases all of one sender's messages in a session. The stores find them, because only they know who sent a trimmed message.
 """
 
 import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Set
+from functools import partial
 from itertools import islice
 from typing import Final, NamedTuple
 
 import msgpack
 
+from trilogue import wire
 from trilogue.actors.protocol.errors import (
     ConflictingKey,
     InvalidBatch,
     InvalidHeaders,
     InvalidSession,
     MessageTooLarge,
+    ProtocolError,
     SessionClosed,
     Unavailable,
     UnexpectedSeq,
@@ -53,9 +58,11 @@ from trilogue.client.connection.queries import SEQ_MAX, check_count
 from trilogue.client.direct.mutation_requests import Channel, MutationSender
 from trilogue.client.outbox.bulk_input import as_bytes
 from trilogue.client.outbox.outbox import Outbox
+from trilogue.client.reading.bulk import BulkReader, PartitionStores
 
 UNANSWERED_BATCHES_MAX: Final = 1_024
 """The maximum number of keyless batches that a client remembers because they got no response (rule 3)."""
+ERASURES_AT_ONCE_MAX: Final = 32
 
 
 class _Unanswered(NamedTuple):
@@ -204,3 +211,27 @@ def _check_outcome(mutation: Mutation, result: MutationResult, key: str | None) 
         raise SessionClosed(f"session {session!r} is closed, so the batch was not stored: write to another session")
     if result.outcome > MutationOutcome.DUPLICATE:
         raise ConflictingKey(f"key {key!r} was used in session {session!r} for another batch: use a new key")
+
+
+async def erase_sent_by(bulk: BulkReader, session: str, author: str, erase: Callable[[int], Awaitable[None]]) -> int:
+    """Call `erase` with the seq of each of the author's messages that is not erased yet, and return their number."""
+
+    async def page(after: int, stores: PartitionStores) -> tuple[list[int], int | None]:
+        def read(response: tuple[list[int], int | None]) -> tuple[list[int], int | None]:
+            _, next_after = response
+            if next_after is not None and next_after <= after:
+                raise ProtocolError("the response to SENT_BY does not advance")
+            return response
+
+        return await stores.ask(read, wire.SentBy(session, author, after))
+
+    erased = 0
+    after: int | None = 0
+    while after is not None:
+        seqs, after = await bulk.with_stores_of(session, partial(page, after))
+        for at in range(0, len(seqs), ERASURES_AT_ONCE_MAX):
+            for error in await asyncio.gather(*map(erase, seqs[at : at + ERASURES_AT_ONCE_MAX]), return_exceptions=True):
+                if error is not None:
+                    raise error
+        erased += len(seqs)
+    return erased

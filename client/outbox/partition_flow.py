@@ -14,7 +14,7 @@ posts to `sensor-*` fill ten parcels, a `send` to `alerts` overtakes them in the
 **Retries.** After a lost connection or a refusal, a lane starts again from its first parcel. A *pause*, in which the
 SessionActor only waits for a store, repeats nothing: that would add to the load that has often caused the wait. For the same
 reason, a lane without a response repeats only as much as fills one submission. It does so 1, 3, 5, 5 … seconds after its last
-ack, or later while acks are slow (``protocol.timing.response_time``).
+ack, or later while acks are slow (``timing.failure_detector``).
 
 **Conflicts.** A log may report that it will never store a message in its stream, as with a copy of an outbox file. The stream
 then gets no new messages, and that one moves to the stream's successor. It keeps its number, and so its place in the order.
@@ -40,7 +40,7 @@ from trilogue.actors.protocol.format.refusals import Code, has_moved
 from trilogue.actors.protocol.layout import partition_number
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.timing.backoff import retry_after_s
-from trilogue.actors.protocol.timing.response_time import ResponseTime
+from trilogue.actors.protocol.timing.failure_detector import ResponseTime
 from trilogue.client.outbox.bulk_window import BulkWindow, cost_bytes
 from trilogue.client.outbox.parcels import (
     ROW_BYTES,

@@ -14,8 +14,8 @@ from itertools import combinations
 from typing import Any, Final
 
 from trilogue.actors.protocol.errors import InvalidSession, InvalidSettings
+from trilogue.actors.protocol.globs import covers, may_overlap
 from trilogue.actors.protocol.ids import HIDDEN, check_session, plain_text
-from trilogue.actors.protocol.pattern_relations import covers, may_overlap
 from trilogue.actors.protocol.retention_policy import RULES_MAX, RetentionPolicy, RetentionRule
 from trilogue.cluster.config.quantities import FOREVER, KeepFor, seconds_of, time_text
 from trilogue.cluster.terminal import shell_word

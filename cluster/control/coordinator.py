@@ -26,7 +26,7 @@ from trilogue.actors.net.dialling import connect
 from trilogue.actors.protocol.errors import NotAuthorized, TrilogueError, Unavailable
 from trilogue.actors.protocol.format.refusals import Code
 from trilogue.actors.protocol.layout import LAYOUTS_LOG, generation_of, partition_number
-from trilogue.actors.protocol.register.voter_set import FOUNDERS
+from trilogue.actors.protocol.register.votes import FOUNDERS
 from trilogue.actors.protocol.replication.partition_record import births_of, register_keys
 from trilogue.actors.runtime.process import aligned_delay_s, spawn
 from trilogue.cluster.control import assignment

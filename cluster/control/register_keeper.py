@@ -23,7 +23,7 @@ from typing import Final, NamedTuple
 from trilogue.actors.net.connection import Connection
 from trilogue.actors.protocol.errors import ProtocolError, Unavailable
 from trilogue.actors.protocol.limits import Limits
-from trilogue.actors.protocol.register.voter_set import FOUNDERS, VoterSet, founders_of
+from trilogue.actors.protocol.register.votes import FOUNDERS, VoterSet, founders_of
 from trilogue.actors.protocol.timing.failure_detector import AwakeTime
 from trilogue.actors.replication.register_client import RegisterClient
 from trilogue.actors.runtime.process import aligned_delay_s, spawn

@@ -23,7 +23,7 @@ from trilogue.actors.net.tokens import Trust
 from trilogue.actors.protocol.errors import ProtocolError, Unavailable
 from trilogue.actors.protocol.format.refusals import Code
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
-from trilogue.actors.replication.store_queries import where
+from trilogue.actors.replication.store_links import where
 from trilogue.actors.runtime.clocks import wall_us
 from trilogue.actors.runtime.process import aligned_delay_s, guarded, settle_process, spawn
 from trilogue.actors.text_files import read_text

@@ -20,7 +20,7 @@ from cryptography import x509
 
 from trilogue import wire
 from trilogue.actors.net.addresses import split_address
-from trilogue.actors.net.expiry import CERTIFICATE_NOTICE_DAYS
+from trilogue.actors.net.server import CERTIFICATE_NOTICE_DAYS
 from trilogue.actors.protocol.errors import TrilogueError, Unavailable, counted
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.runtime.clocks import wall_us

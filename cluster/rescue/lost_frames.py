@@ -17,7 +17,7 @@ from trilogue.actors.journal.control_records import FillRecord
 from trilogue.actors.journal.identity import read_identity
 from trilogue.actors.journal.journal import Journal
 from trilogue.actors.protocol.format.compacted_frame import header_of, lost_frame, payload_of_records
-from trilogue.actors.protocol.format.folds import FoldedNumbers
+from trilogue.actors.protocol.format.folds import FoldedNumbers, Link, clipped
 from trilogue.actors.protocol.format.frames import VERSION, Header
 from trilogue.actors.protocol.format.records import (
     GONE,
@@ -31,7 +31,6 @@ from trilogue.actors.protocol.format.records import (
     TrimRecord,
     unpack_records,
 )
-from trilogue.actors.protocol.format.spans import Link, clipped
 from trilogue.actors.protocol.ids import EPOCH_NUMBERS, follows, is_streamed
 from trilogue.actors.protocol.messages import Edit
 from trilogue.cluster.files import ClusterRecord, store_names

@@ -38,8 +38,16 @@ from trilogue.actors.protocol.format.refusals import Code
 from trilogue.actors.protocol.layout import Layouts, partition_number
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.protocol.register.proposal import VersionConflict
-from trilogue.actors.protocol.register.voter_set import ERA, FOUNDERS, VoterSet, founders_of, is_first, rescued
-from trilogue.actors.protocol.register.votes import NO_BALLOT, vote_from_prepare
+from trilogue.actors.protocol.register.votes import (
+    ERA,
+    FOUNDERS,
+    NO_BALLOT,
+    VoterSet,
+    founders_of,
+    is_first,
+    rescued,
+    vote_from_prepare,
+)
 from trilogue.actors.protocol.replication.partition_record import (
     VACANT,
     PartitionRecord,

@@ -26,11 +26,11 @@ from trilogue.client.connection.discovery import (
     SUPERVISORS,
     DiscoveredSystem,
     ancestors_test_system,
+    ask_supervisors,
     own_namespace,
     through_ray_address,
 )
 from trilogue.client.connection.projects import all_run_files
-from trilogue.client.connection.ray_lookup import ask_supervisors
 from trilogue.client.paths import absolute_data_path
 from trilogue.cluster.files import RunFile, data_run_file, default_data, find_run_file, read_run_file
 from trilogue.cluster.running.local_nodes import node_data, own_nodes, running_heads

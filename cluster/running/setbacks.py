@@ -1,4 +1,4 @@
-"""Notes that a system has gone back in time, in the ways that no backup's record shows (``protocol.format.setbacks``).
+"""Notes that a system has gone back in time, in the ways that no backup's record shows (``format.marks``).
 
 A copy of a data directory is recognized by a *witness*: an empty file, whose inode and time of change no copy can reproduce.
 A change of the file's owner looks like a copy too. That only gives the keys of later calls a stamp.

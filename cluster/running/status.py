@@ -22,7 +22,7 @@ from trilogue.actors.net.request_strategies import retry_until
 from trilogue.actors.protocol.errors import Unavailable, counted
 from trilogue.actors.protocol.layout import Layout, partition_number
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
-from trilogue.actors.protocol.register.voter_set import FOUNDERS
+from trilogue.actors.protocol.register.votes import FOUNDERS
 from trilogue.actors.protocol.retention_policy import RetentionPolicy, RetentionRule, policy_as_json, policy_in
 from trilogue.actors.status import SessionActorStatus, StoreStatus
 from trilogue.client.connection.discovery import SUPERVISORS

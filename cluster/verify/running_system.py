@@ -15,8 +15,8 @@ from typing import Any, Final, NamedTuple
 from trilogue import wire
 from trilogue.actors.net.connection import Connection, Refused
 from trilogue.actors.protocol.errors import TrilogueError, Unavailable
+from trilogue.actors.protocol.format.folds import last_index_in
 from trilogue.actors.protocol.format.refusals import Code
-from trilogue.actors.protocol.format.spans import last_index_in
 from trilogue.actors.protocol.layout import generation_of, partition_number
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.status import StoreStatus

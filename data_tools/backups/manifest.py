@@ -19,8 +19,8 @@ from typing import Any, Final, NamedTuple
 
 from trilogue.actors.protocol.errors import Corrupt, NewerFormat, ProtocolError
 from trilogue.actors.protocol.format.compacted_frame import encode_at_location, is_compacted
+from trilogue.actors.protocol.format.folds import ChainFollower
 from trilogue.actors.protocol.format.frames import ANY_FRAME_BYTES, decode_header
-from trilogue.actors.protocol.format.spans import ChainFollower
 from trilogue.actors.release import RELEASE
 from trilogue.cluster.config.quantities import KEEP_S_MAX
 from trilogue.cluster.files import RECORD, ClusterRecord, record_of, record_text

@@ -1,6 +1,6 @@
 """Builds a data directory from a backup. ``cluster.restoring`` takes over at its first start.
 
-The result has one store. Its register supersedes the original one (``protocol.register.voter_set``), so a restored system never
+The result has one store. Its register supersedes the original one (``register.votes``), so a restored system never
 waits for the original system's stores, and ignores their votes. Each partition's replicas are that store and a placeholder, so
 nothing is acked until a real store has replaced the placeholder.
 """
@@ -22,7 +22,7 @@ from trilogue.actors.net.connection import Refused
 from trilogue.actors.protocol.errors import Corrupt, DirectoryUnusable
 from trilogue.actors.protocol.format.marks import BACKUP_WRITER, EPOCH_STEP
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
-from trilogue.actors.protocol.register.voter_set import rescued
+from trilogue.actors.protocol.register.votes import rescued
 from trilogue.actors.protocol.replication.partition_record import (
     VACANT,
     PartitionRecord,

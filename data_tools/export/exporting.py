@@ -40,8 +40,7 @@ from trilogue.actors.protocol.errors import (
     WrongCluster,
     counted,
 )
-from trilogue.actors.protocol.format.marks import NO_MARK, Mark
-from trilogue.actors.protocol.format.setbacks import NO_SETBACKS
+from trilogue.actors.protocol.format.marks import NO_MARK, NO_SETBACKS, Mark
 from trilogue.actors.protocol.ids import check_session
 from trilogue.actors.protocol.layout import Layout
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits

@@ -46,7 +46,7 @@ from openai import APIConnectionError, APIError, AsyncStream, BadRequestError, U
 from openai.types.responses import Response, ResponseCompletedEvent, ResponseUsage
 from pydantic import BaseModel
 
-from trilogue.actors.runtime.log_repeats import HANDLER_LOGS
+from trilogue.actors.runtime.event_log import HANDLER_LOGS
 from trilogue.durable.agents.runs import AgentRun, current_part
 from trilogue.durable.replay.once import OwnWork
 from trilogue.durable.retries import RetryPolicy

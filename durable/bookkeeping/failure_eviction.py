@@ -36,7 +36,7 @@ from trilogue.actors.protocol.errors import TrilogueError
 from trilogue.actors.protocol.format.handler_sessions import class_of
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.retention_policy import policy_in
-from trilogue.actors.runtime.log_repeats import HANDLER_LOGS
+from trilogue.actors.runtime.event_log import HANDLER_LOGS
 from trilogue.client.commit_io.kept_failures import (
     PAGE_ACTORS,
     ListEntry,

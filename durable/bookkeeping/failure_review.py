@@ -18,7 +18,7 @@ from typing import Final
 from trilogue.actors.protocol.errors import TrilogueError
 from trilogue.actors.protocol.format.handler_sessions import class_of, described_by
 from trilogue.actors.protocol.ids import RESERVED
-from trilogue.actors.runtime.log_repeats import HANDLER_LOGS
+from trilogue.actors.runtime.event_log import HANDLER_LOGS
 from trilogue.client.commit_io.erased_failures import erase_withdrawn
 from trilogue.client.commit_io.kept_failures import read_published, record_drop
 from trilogue.client.commit_io.partition_io import PartitionAccess

@@ -12,8 +12,7 @@ from datetime import datetime
 from typing import Annotated, Any, Final, Literal, NamedTuple, get_args, get_origin
 
 from trilogue.actors.protocol.errors import UsageError
-from trilogue.actors.protocol.globs import matches
-from trilogue.actors.protocol.pattern_relations import covers
+from trilogue.actors.protocol.globs import covers, matches
 from trilogue.client.calls.interface import MethodInterface
 from trilogue.client.connection.queries import check_count
 from trilogue.commits.commit import check_group

@@ -27,12 +27,12 @@ from types import CoroutineType
 from typing import Any, Final, NamedTuple, NoReturn
 
 from trilogue.actors.protocol.errors import Forbidden, InvalidSession, MessageTooLarge, UsageError
+from trilogue.actors.protocol.format.handler_sessions import for_restricted
 from trilogue.actors.protocol.format.headers import Content
-from trilogue.actors.protocol.format.shown_errors import for_restricted
 from trilogue.actors.protocol.ids import check_writable, is_handler_id, sender_of
 from trilogue.actors.protocol.sequencing.restricted_calls import is_of_owner, is_restricted, name_refusal, not_exposed
 from trilogue.actors.runtime.clocks import EPOCH, wall_us
-from trilogue.actors.runtime.log_repeats import HANDLER_LOGS
+from trilogue.actors.runtime.event_log import HANDLER_LOGS
 from trilogue.client.calls.interface import ActorInterface, MethodInterface
 from trilogue.client.calls.one_way import ActorCall
 from trilogue.commits.calls.call_messages import (

@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator, Callable, Iterable, Mapping
 from typing import Any, Final
 
 from trilogue.actors.protocol.errors import LaunchError, UsageError
-from trilogue.actors.runtime.log_repeats import HANDLER_LOGS
+from trilogue.actors.runtime.event_log import HANDLER_LOGS
 from trilogue.durable.replay.asyncio_internals import repair_task_groups
 from trilogue.values.type_hints.annotations import signature_of
 

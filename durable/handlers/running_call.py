@@ -200,7 +200,7 @@ class RunningCall(Protocol):
         """The serialized state before the current event."""
 
     def key_parts(self) -> tuple[int, int, int]:
-        """Return the current event's stamp (``protocol.format.setbacks``), its cause and its salt (``keys``). Each may be 0."""
+        """Return the current event's stamp (``format.marks``), its cause and its salt (``keys``). Each may be 0."""
 
     def key(self) -> str:
         """Return `Context.key`, for the handler."""

@@ -4,7 +4,7 @@ import asyncio
 from contextlib import AbstractAsyncContextManager, nullcontext
 from typing import Any, Self
 
-from trilogue.actors.protocol.format.setbacks import Setbacks
+from trilogue.actors.protocol.format.marks import Setbacks
 from trilogue.client.calls.early_results import Listening
 from trilogue.client.calls.stalls import StallWatchers
 from trilogue.client.commit_io.partition_io import PartitionAccess

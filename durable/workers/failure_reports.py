@@ -26,7 +26,7 @@ from typing import Final, NamedTuple, Protocol
 from weakref import WeakKeyDictionary
 
 from trilogue.actors.protocol.format.handler_sessions import Stall
-from trilogue.actors.runtime.log_repeats import HANDLER_LOGS, LogRepeats
+from trilogue.actors.runtime.event_log import HANDLER_LOGS, LogRepeats
 from trilogue.client.calls.stalls import StallWatchers
 from trilogue.commits.commit import pack
 from trilogue.commits.long_calls import REPORTS_APART_S, FailingStep, FailingSteps

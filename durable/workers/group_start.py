@@ -24,12 +24,11 @@ from typing import Final, NamedTuple
 
 from trilogue.actors.protocol.delivery.pattern_pages import LogPosition
 from trilogue.actors.protocol.errors import TrilogueError, UsageError
-from trilogue.actors.protocol.globs import matches
+from trilogue.actors.protocol.globs import covers, matches, may_overlap
 from trilogue.actors.protocol.ids import HIDDEN, SESSION_BYTES_MAX
-from trilogue.actors.protocol.pattern_relations import covers, may_overlap
 from trilogue.actors.protocol.retention_policy import policy_in
 from trilogue.actors.runtime.clocks import EPOCH, wall_us
-from trilogue.actors.runtime.log_repeats import HANDLER_LOGS
+from trilogue.actors.runtime.event_log import HANDLER_LOGS
 from trilogue.client.client import Client, parts_of
 from trilogue.client.commit_io.partition_io import Partition, PartitionAccess, retry_forever, with_all_partitions
 from trilogue.client.connection.queries import check_since

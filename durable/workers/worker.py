@@ -33,14 +33,14 @@ from trilogue.actors.protocol.delivery.feeds import FeedOwnership, WorkerSlot
 from trilogue.actors.protocol.delivery.shares import unpack_shares
 from trilogue.actors.protocol.errors import ClientClosed, TrilogueError, Unavailable
 from trilogue.actors.protocol.format.grants import GRANTS
+from trilogue.actors.protocol.format.marks import Setbacks
 from trilogue.actors.protocol.format.records import unpack_items
-from trilogue.actors.protocol.format.setbacks import Setbacks
 from trilogue.actors.protocol.layout import Layout
 from trilogue.actors.protocol.limits import tuned
 from trilogue.actors.protocol.messages import Message
 from trilogue.actors.protocol.sequencing.conditional_writes import RunOutcome
 from trilogue.actors.runtime.clocks import wall_us
-from trilogue.actors.runtime.log_repeats import HANDLER_LOGS
+from trilogue.actors.runtime.event_log import HANDLER_LOGS
 from trilogue.actors.runtime.tasks import Tasks, Timer
 from trilogue.client.calls.early_results import Listening
 from trilogue.client.client import Client, parts_of

@@ -29,8 +29,8 @@ from trilogue.actors.net.dialling import connect
 from trilogue.actors.protocol.delivery.feeds import WorkerSlot
 from trilogue.actors.protocol.errors import ClientClosed, NotAuthorized, ProofOfLoss, ProtocolError, Unavailable
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
+from trilogue.actors.runtime.event_log import HANDLER_LOGS
 from trilogue.actors.runtime.green_threads import require_real_threads
-from trilogue.actors.runtime.log_repeats import HANDLER_LOGS
 from trilogue.actors.runtime.loop_thread import end_other_tasks
 from trilogue.client.client import Client, is_restored, parts_of, successor_of
 from trilogue.client.connection.restores import RESTORED

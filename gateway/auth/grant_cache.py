@@ -2,7 +2,7 @@
 
 1. Grants are *confirmed* as of a time if they reflect every change that was acked before it. They count for `LEASE_S` after
    that time. Only this gateway's monotonic clock is used.
-2. One long poll for each partition names the members whose grants have changed (``session.grant_changes``). Each response
+2. One long poll for each partition names the members whose grants have changed (``session.members``). Each response
    confirms all the other members at once, so an idle member costs nothing.
 3. A member is *behind* from when its grants may have changed until they have been read again. Meanwhile, the long poll does not
    confirm it. After a takeover or a division, all members of the partition are behind.

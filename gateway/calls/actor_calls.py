@@ -5,7 +5,7 @@
 2. The cached catalogue is refreshed when it is older than `CATALOGUE_FRESH_S`. A call that does not match the cached copy also
    causes a refresh before it is refused. If the catalogue cannot be fetched, valid calls are served with the cached copy.
 3. A call goes through the gateway's in-memory outbox, under the member's name. After a 503 or 504 the call may still run.
-4. A member sees all of an error only if it may read the actor's commits, which contain it anyway (``shown_errors``).
+4. A member sees all of an error only if it may read the actor's commits, which contain it anyway (``format.handler_sessions``).
 5. If the connection closes or the member loses its access, the wait for the result ends. The call is still stored and run.
 6. Each member is a restricted caller (``restricted_calls``). The gateway has the system's token, so it marks
    the members' calls itself, and keeps their other changes away from actors' sessions.
@@ -36,7 +36,7 @@ from trilogue.actors.protocol.errors import (
     Unavailable,
     UsageError,
 )
-from trilogue.actors.protocol.format.shown_errors import for_restricted
+from trilogue.actors.protocol.format.handler_sessions import for_restricted
 from trilogue.actors.protocol.ids import HIDDEN
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.replication.disk_space import full_disk_in

@@ -9,8 +9,7 @@
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any, NamedTuple
 
-from trilogue.actors.protocol.format.handler_sessions import COMMITS
-from trilogue.actors.protocol.format.shown_errors import for_restricted
+from trilogue.actors.protocol.format.handler_sessions import COMMITS, for_restricted
 from trilogue.actors.protocol.ids import RESERVED
 from trilogue.actors.protocol.rights import Rights
 from trilogue.cluster.health.doctor import Finding

@@ -7,7 +7,7 @@ from typing import Final
 
 from trilogue.actors.protocol.ids import check_session
 from trilogue.actors.runtime.tasks import for_each
-from trilogue.client.direct.unread_counts import BATCH_ROOMS_MAX, COUNTED_MESSAGES_MAX
+from trilogue.client.direct.read_positions import BATCH_ROOMS_MAX, COUNTED_MESSAGES_MAX
 from trilogue.client.parts import ClientParts
 from trilogue.client.rooms import (
     PAGE_ROOMS_MAX,

@@ -20,7 +20,7 @@ from trilogue.actors.protocol.errors import TrilogueError, Unavailable
 from trilogue.actors.protocol.format.records import Properties
 from trilogue.actors.runtime.clocks import EPOCH
 from trilogue.actors.runtime.tasks import Tasks
-from trilogue.client.direct.unread_counts import BATCH_ROOMS_MAX, may_hold_receipts, preview_of, read_senders
+from trilogue.client.direct.read_positions import BATCH_ROOMS_MAX, may_hold_receipts, preview_of, read_senders
 from trilogue.client.parts import ClientParts
 from trilogue.gateway.sync.room import Room
 

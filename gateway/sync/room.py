@@ -2,7 +2,7 @@
 
 1. A room's fields describe it up to `head`. Each counted place has the unread count at that seq, so a new message only adds to
    it.
-2. To count (``unread_counts``), the room keeps the senders of its newest messages.
+2. To count (``direct.read_positions``), the room keeps the senders of its newest messages.
 3. A new revision may mean an edit, or that the session was deleted and begun again. The messages after it are therefore *held*
    until ``loading`` has looked. If there are too many, or some are missing, the room is reset and each place gets a row.
 4. An event is encoded once, for all places. A place that may not see all of it gets a row instead. No event has a call.
@@ -20,7 +20,7 @@ from trilogue.actors.protocol.format.read_positions import NO_SETTINGS
 from trilogue.actors.protocol.format.records import NO_PROPERTIES, Properties
 from trilogue.actors.protocol.messages import Edit, Message
 from trilogue.actors.protocol.provenance import shown_time_us
-from trilogue.client.direct.unread_counts import COUNTED_MESSAGES_MAX, CountedRoom, is_quiet, senders_of, unread_among
+from trilogue.client.direct.read_positions import COUNTED_MESSAGES_MAX, CountedRoom, is_quiet, senders_of, unread_among
 from trilogue.gateway.auth.access import is_call
 from trilogue.gateway.responses import json_of
 from trilogue.gateway.sync import events, summary

@@ -24,7 +24,7 @@ from itertools import islice
 from typing import Final, NamedTuple
 
 from trilogue.actors.protocol.errors import TrilogueError
-from trilogue.client.direct.unread_counts import COUNTED_MESSAGES_MAX, depth_for
+from trilogue.client.direct.read_positions import COUNTED_MESSAGES_MAX, depth_for
 from trilogue.client.rooms import is_of_actor, is_room
 from trilogue.gateway.auth.authentication import AdmittedRequest
 from trilogue.gateway.responses import BadRequest

@@ -28,10 +28,9 @@ from trilogue.actors.journal.control_records import FenceRecord, FrameFound, dec
 from trilogue.actors.journal.identity import open_identity
 from trilogue.actors.journal.journal import Journal
 from trilogue.actors.net.addresses import split_address
-from trilogue.actors.net.byte_stream import TLS_PREAMBLE
+from trilogue.actors.net.byte_stream import TLS_PREAMBLE, FrameWriter
 from trilogue.actors.net.connection import Connection, Refused
 from trilogue.actors.net.dialling import connect
-from trilogue.actors.net.frame_writer import FrameWriter
 from trilogue.actors.net.framing import pack
 from trilogue.actors.net.tokens import Trust, rights_in
 from trilogue.actors.protocol.errors import DataError, NotAuthorized, ProtocolError, Unavailable, UsageError

@@ -14,7 +14,7 @@ from trilogue.actors.net.server import Server
 from trilogue.actors.protocol.errors import ProtocolError, Unavailable
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits, tuned
 from trilogue.actors.protocol.register.proposal import ValueFound, ValueWritten, VersionConflict
-from trilogue.actors.protocol.register.voter_set import VoterSet
+from trilogue.actors.protocol.register.votes import VoterSet
 from trilogue.actors.replication.register_client import RegisterClient
 from trilogue.actors.store.acceptor import Acceptor
 

@@ -9,7 +9,7 @@ import pytest
 
 from trilogue.actors.protocol.limits import tuned
 from trilogue.actors.protocol.register.proposal import ValueFound, ValueWritten
-from trilogue.actors.protocol.register.voter_set import VoterSet
+from trilogue.actors.protocol.register.votes import VoterSet
 from trilogue.cluster.control.register_keeper import RegisterKeeper
 
 from .test_register_client import FOUNDERS, STORES, System, run_scenario

@@ -11,7 +11,7 @@ import pytest
 from local_system.bare import NEW, TOKEN, BareSystem
 from trilogue import wire
 from trilogue.actors.protocol.errors import InvalidRange, Unavailable
-from trilogue.actors.protocol.register.voter_set import ERA, founders_of
+from trilogue.actors.protocol.register.votes import ERA, founders_of
 from trilogue.actors.protocol.replication.partition_record import decode_record, record_key
 from trilogue.actors.replication.register_client import RegisterClient
 from trilogue.client.reading.cursors import cursor_text, parse_cursor

@@ -9,7 +9,7 @@ from contextvars import Context
 
 import msgpack
 
-from trilogue.actors.protocol.format.setbacks import NO_SETBACKS
+from trilogue.actors.protocol.format.marks import NO_SETBACKS
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.client.calls.stalls import StallWatchers
 from trilogue.commits.calls.call_messages import CALL, pack_call

@@ -14,6 +14,7 @@ from folding_stores import Log, Store
 from sizes import full_size
 from trilogue import wire
 from trilogue.actors.protocol.format.compacted_frame import header_of, items_of, with_records
+from trilogue.actors.protocol.format.folds import ChainFollower, expanded, span_of
 from trilogue.actors.protocol.format.frames import encode_frame
 from trilogue.actors.protocol.format.inherited_frames import ChildFilter
 from trilogue.actors.protocol.format.records import (
@@ -41,7 +42,6 @@ from trilogue.actors.protocol.format.records import (
     TrimRecord,
     pack_records,
 )
-from trilogue.actors.protocol.format.spans import ChainFollower, expanded, span_of
 from trilogue.actors.protocol.ids import RELAYED, sender_id_of
 from trilogue.actors.protocol.layout import Layout
 from trilogue.actors.protocol.sequencing.mutations import APPEND, CREATE, DELETE, REPLACE, Mutation, number_of

@@ -34,9 +34,7 @@ from zlib_ng.zlib_ng import crc32
 
 from trilogue.actors.config import Credentials
 from trilogue.actors.journal.identity import encode_identity, unusable
-from trilogue.actors.journal.media.memory_draft import MemoryDraft
 from trilogue.actors.journal.media.redis_address import WITNESS, RedisAddress, RedisClusterNode
-from trilogue.actors.journal.media.redis_reserve import RedisReserve
 from trilogue.actors.journal.media.redis_server import (
     GET_SYNC_SETTINGS,
     CheckedRedisServer,
@@ -44,13 +42,14 @@ from trilogue.actors.journal.media.redis_server import (
     RedisConnection,
     RedisConnectionLost,
     RedisErrorReply,
+    RedisReserve,
     Word,
     check_replicas,
     is_synced,
     not_durable_message,
     sync_problem,
 )
-from trilogue.actors.journal.medium import Buffer, Identity, JournalBroken, JournalFull
+from trilogue.actors.journal.medium import Buffer, Identity, JournalBroken, JournalFull, MemoryDraft
 from trilogue.actors.protocol.errors import Corrupt, ServerUnusable, Unavailable
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
 from trilogue.actors.runtime import system_calls

@@ -18,7 +18,7 @@ from trilogue.actors.protocol.errors import ProtocolError
 
 MAGIC = 0x4C52547F  # b"\x7fTRL"
 VERSION = 1
-SPAN_VERSION = 2  # The version of a header that stands for several frames (``spans``).
+SPAN_VERSION = 2  # The version of a header that stands for several frames (``folds``).
 CODEC_MSGPACK = 1
 HEADER_BYTES = 64
 ALIGNMENT = 8

@@ -8,7 +8,7 @@
    other messages between them. Once it is stored, the messages up to that seq are trimmed. So it needs no lock.
 4. A reader that began after a trim takes from a snapshot only the sessions for which it has seen no change. It ignores a
    snapshot that is older than the trim. Any other reader ignores all snapshots.
-5. The deletion of a session revokes its grants (``session.grant_changes``). Such an *ending* has the key "ended" as well, so
+5. The deletion of a session revokes its grants (``session.members``). Such an *ending* has the key "ended" as well, so
    that a restore which undoes the deletion does not repeat it.
 6. Grants that begin after a seq are written as a revocation with two more keys: "grant" has their level, and "after" a seq for
    each session.

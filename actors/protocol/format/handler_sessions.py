@@ -6,17 +6,29 @@ what applies to each kind of session.
 
 The *outcome* of a call is its encoded return value or exception. The SessionActor treats it as opaque bytes. It knows only the
 outcome of a cancelled call, so that the caller need not wait until the actor has reached that call.
+
+Reads from an actor's newest commit where one of its calls stands (``trilogue.commits.commit_codec``). Pure.
+
+It reads no journal, so its cost does not depend on the call's history. For the same reason, a hung call counts as running.
+The result has no value, argument or error of the call.
+
+What a restricted caller sees of a failed call's outcome. ``commits.calls.outcomes`` defines the format. Pure. Rules:
+
+1. A *refusal* is meant for the caller, so it keeps its text and its attributes.
+2. Any other error keeps only its classes, because its text may have a password or another user's data.
+3. No error keeps its traceback, which quotes the error's causes too.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Container, Mapping, Sequence
 from enum import StrEnum
 from functools import lru_cache
 from hashlib import blake2b
+from itertools import count
 from typing import Any, Final, NamedTuple
 
 import msgpack
 
-from trilogue.actors.protocol.errors import TerminalError
+from trilogue.actors.protocol.errors import Forbidden, InvalidArguments, MessageTooLarge, TerminalError, TrilogueError
 from trilogue.actors.protocol.globs import matches
 from trilogue.actors.protocol.ids import HIDDEN, OUTBOX_ID_HEX_DIGITS, RESERVED, SLOTS, partition_of
 
@@ -60,6 +72,25 @@ CANCELLED_OUTCOME, STOPPED_OUTCOME = (
 
 type Results = Mapping[int, bytes]
 """{seq of a call: its outcome}, in ascending order."""
+ENDED: Final = ""
+TURN: Final = "turn"
+_STEPS_FIELD: Final = 4
+_STEPS_TIMER_FIELD: Final = 5
+_OPEN_WAITS_FIELD: Final = 26
+_PAUSED_FIELD: Final = 5  # These two are in a commit's `Parked`.
+_RETRY_FIELD: Final = 7
+_FAILING_FIELD: Final = 6  # In its `Claim`.
+_STEP_DUE_FIELD: Final = 5  # In a `FailingStep`.
+
+type OpenWaits = Sequence[tuple[str, int]]
+"""Each wait, such as "signal:approval", "sleep:month" or "actor:Card/7", with its due time or 0."""
+HIDDEN_TEXT: Final = "the call has failed, and only an operator can see why"
+_ERROR: Final = b"\x02"
+_LARGE: Final = _ERROR + b"\xdc"
+_GROUP_FIELD: Final = 7
+_NOTICE_FIELD: Final = 8
+_TERMINAL, _INVALID, _OWN = (f"{cls.__module__}:{cls.__name__}" for cls in (TerminalError, InvalidArguments, TrilogueError))
+_OWN_REFUSALS: Final = Forbidden.__name__, MessageTooLarge.__name__  # A failure's classes omit `Forbidden`.
 
 
 class Stall(NamedTuple):
@@ -259,3 +290,82 @@ def archived_results(body: bytes) -> Results:
     except ValueError, TypeError, msgpack.UnpackException:
         return {}
     return results if type(results) is dict and {*map(type, results)} == {int} else {}
+
+
+class Standing(NamedTuple):
+    """A call's status or `ENDED`, what it waits for, and when it continues by itself, or 0."""
+
+    status: str
+    waits_for: Sequence[str] = ()
+    due_us: int = 0
+
+    def without_actors(self) -> Standing:
+        """Hide which actors the call awaits, as from a caller that may not read its commits."""
+        shown = ("actor" if one.startswith("actor:") else one for one in self.waits_for)
+        return self._replace(waits_for=[*dict.fromkeys(shown)])
+
+
+def waits_of_suspension(suspension: Sequence[Any]) -> OpenWaits:
+    """Return the waits of a `Suspension`, each with the time at which the call wakes."""
+    _, due_us, _, sleeps, receives, *_ = suspension
+    return [*((f"signal:{name}", due_us) for name in receives), *((f"sleep:{name}", due_us) for name in sleeps)]
+
+
+def standing_in(body: bytes, seq: int, workers: Container[str], now_us: int) -> Standing:
+    """Return where the stored call `seq` stands. `body` is empty if the actor has no commit, and `workers` are connected."""
+    commit = dict(enumerate(msgpack.unpackb(body, strict_map_key=False) if body else ()))
+    cursor, cancelled = commit.get(CURSOR_FIELD, 0), commit.get(CANCELLED_FIELD, {})
+    if seq <= cursor or seq in cancelled:
+        return Standing(ENDED)
+    parked, claim = commit.get(PARKED_FIELD), commit.get(CLAIM_FIELD)
+    has_begun = bool(commit.get(_STEPS_FIELD))
+    is_behind_timer = parked[PARKED_TIMER_FIELD] if parked else (has_begun or claim) and commit[_STEPS_TIMER_FIELD]
+    if is_behind_timer or seq != next(one for one in count(cursor + 1) if one not in cancelled):
+        return Standing("waiting", [TURN])
+    retry_us = _field(parked, _RETRY_FIELD, 0)
+    if parked and not retry_us:
+        return Standing("paused" if _field(parked, _PAUSED_FIELD, False) else "parked")
+    if parked and not claim:
+        return Standing("retrying", (), max(retry_us, now_us))
+    signals, suspension, *_ = cancelled.get("") or ((), None)
+    received = [f"signal:{name}" for of_seq, name, *_ in signals if of_seq == seq]
+    waits = waits_of_suspension(suspension) if suspension else commit.get(_OPEN_WAITS_FIELD, ()) if has_begun else ()
+    left = [(name, due_us) for name, due_us in waits if name not in received and not 0 < due_us <= now_us]
+    is_running = claim is not None and claim[0] in workers
+    retries_us = [step[_STEP_DUE_FIELD] for step in _field(_field(claim, _FAILING_FIELD, ()), 0, ())] if is_running else []
+    if parked:
+        status = "retrying"
+    elif is_running:
+        status = "failing" if retries_us else "running"
+    else:
+        status = "suspended" if suspension and len(left) == len(waits) and len(received) <= suspension[2] else "waiting"
+    due_us = min(filter(None, (*retries_us, *(due_us for _, due_us in left))), default=0)
+    return Standing(status, [*dict.fromkeys(name for name, _ in left)], due_us)
+
+
+def _field(fields: Sequence[Any] | None, index: int, default: Any) -> Any:
+    return fields[index] if fields is not None and index < len(fields) else default
+
+
+def for_restricted(outcome: bytes) -> bytes:
+    """Return the outcome that a restricted caller gets. A return value is unchanged."""
+    if outcome[:1] != _ERROR or outcome[:2] == _LARGE:
+        return outcome
+    items: list[Any] = msgpack.unpackb(outcome[1:])
+    type_name, _, traceback, classes = items[:4]
+    if len(items) > _NOTICE_FIELD and type_name == "VersionMismatch":  # A notice of ``calls.large_calls``, and no error.
+        return outcome
+    group = items[_GROUP_FIELD] if len(items) > _GROUP_FIELD else None
+    if not traceback and not classes:  # No exception is behind it, as after a cancellation.
+        return outcome
+    if _is_refusal(type_name, classes):
+        items[2] = ""
+    else:
+        items = [type_name, HIDDEN_TEXT, "", classes, b"", *([None, None, [HIDDEN_TEXT, group[1]]] if group else ())]
+    if group:
+        items[_GROUP_FIELD] = [items[_GROUP_FIELD][0], [*map(for_restricted, group[1])]]
+    return _ERROR + bytes(msgpack.packb(items))
+
+
+def _is_refusal(type_name: str, classes: Sequence[str]) -> bool:
+    return _TERMINAL in classes or _INVALID in classes or (_OWN in classes and type_name in _OWN_REFUSALS)

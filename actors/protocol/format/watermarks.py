@@ -14,8 +14,7 @@ from collections.abc import Iterable, Sequence
 from typing import Any, Final, NamedTuple
 
 from trilogue.actors.protocol.format.records import ExpiryRule
-from trilogue.actors.protocol.globs import matches
-from trilogue.actors.protocol.pattern_relations import covers, may_overlap
+from trilogue.actors.protocol.globs import covers, matches, may_overlap
 
 type Rules = tuple[ExpiryRule, ...]
 

@@ -2,6 +2,6 @@
 
 An *acceptor* is one store's part of the register, and a *voter set* (`VoterSet`) lists the acceptors. A *proposer* is a process
 that reads or writes the register. ``votes`` implements one acceptor, ``proposal`` runs one operation of a proposer, and
-``voter_set`` defines voter sets. ``actors.store.acceptor`` persists the votes, and ``actors.replication.register_client`` sends
+``votes`` defines voter sets. ``actors.store.acceptor`` persists the votes, and ``actors.replication.register_client`` sends
 the messages.
 """

@@ -27,8 +27,19 @@ from enum import Enum
 from typing import NamedTuple
 
 from trilogue.actors.protocol.invariants import require
-from trilogue.actors.protocol.register.voter_set import VOTER_SET_KEY, KnownVoterSets, VoterSet, decode_voter_set, is_first
-from trilogue.actors.protocol.register.votes import ABSENT, NO_BALLOT, Ballot, Ballots, Value, Vote
+from trilogue.actors.protocol.register.votes import (
+    ABSENT,
+    NO_BALLOT,
+    VOTER_SET_KEY,
+    Ballot,
+    Ballots,
+    KnownVoterSets,
+    Value,
+    Vote,
+    VoterSet,
+    decode_voter_set,
+    is_first,
+)
 
 
 class RegisterRead(NamedTuple):

@@ -8,15 +8,37 @@ An acceptor keeps one `AcceptorCell` (its promise and accepted value) per key. R
 4. `prepare` and `accept` return the new `AcceptorCell`, or None if nothing changed. The caller writes the cell to disk *before*
    it sends the response.
 5. `NO_BALLOT` is never promised, so a request with it is a pure read that writes nothing and disturbs no proposer.
+
+The voter set (`VoterSet`): the stores that maintain the register. Rules:
+
+1. A voter set lists its acceptors by id. An acceptor gets its id when its file is created. A store whose directory was wiped
+   therefore has a new id, and does not vote.
+2. A decision needs a majority of *one* voter set; votes from two voter sets are never combined.
+3. Voter set 1 is formed when all its voters agree. Voter set v + 1 is the value of `VOTER_SET_KEY` under voter set v. That
+   value is written once, and is not announced before it is decided.
+4. The voter set with a given number never changes.
+5. Voter set numbers are grouped into *eras*. Within an era, each voter set was chosen by the previous one. A new era starts
+   with a rescue, when an operator declares that most voters are permanently lost (`rescued`). Once an acceptor knows a voter
+   set of a later era, it no longer votes in earlier eras. Lost stores therefore cannot form a majority if they return.
 """
 
+from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
+
+import msgpack
 
 from trilogue import wire
 from trilogue.actors.protocol.errors import ProtocolError
 from trilogue.actors.protocol.invariants import require
 
 KEY_BYTES_MAX = 255
+VOTER_SET_KEY = "charter"
+"""The register key that holds the next voter set. Unlike other keys, it is never migrated to that voter set."""
+FOUNDERS = 3
+NUMBER_MAX = 2**62
+ACCEPTORS_MAX = 9
+ERA = 1 << 20
+"""Each era (the period between two quorum rescues) can use this many numbers for its voter sets."""
 
 
 class Ballot(NamedTuple):
@@ -127,3 +149,94 @@ def vote_from_prepare(fields: wire.VoteFields, data_bytes_max: int) -> Vote:
     if (accepted == NO_BALLOT) != (value is None):
         raise ProtocolError("a response to PREPARE of unknown shape")
     return Vote(ok, ballot_from(*promised), ballot_from(*accepted), value and value_from(value, data_bytes_max))
+
+
+class VoterSet(NamedTuple):
+    """A voter set: its number (starting at 1) and a map from store name to acceptor id."""
+
+    number: int
+    acceptors: dict[str, str]
+
+    @property
+    def majority(self) -> int:
+        """The number of acceptors that must agree."""
+        return len(self.acceptors) // 2 + 1
+
+
+class KnownVoterSets:
+    """The voter sets that a process knows, by number."""
+
+    def __init__(self) -> None:
+        self._known: dict[int, VoterSet] = {}
+
+    @property
+    def newest(self) -> VoterSet | None:
+        """The known voter set with the highest number, or None if none is known."""
+        return self._known[max(self._known)] if self._known else None
+
+    def get(self, number: int) -> VoterSet | None:
+        """Return the voter set with this number, or None if it is unknown."""
+        return self._known.get(number)
+
+    def learn(self, voter_set: VoterSet) -> bool:
+        """Remember a decided voter set. Return False and change nothing if a different set has the same number (rule 4)."""
+        return self._known.setdefault(voter_set.number, voter_set) == voter_set
+
+
+def founders_of(stores: Sequence[str]) -> tuple[str, ...]:
+    """Return the register's initial voters: the first three stores, or all of them if there are fewer."""
+    return tuple(stores[:FOUNDERS])
+
+
+def is_voter(voter_set: VoterSet | None, acceptor: str) -> bool:
+    """Return whether this acceptor id belongs to the voter set (rule 1)."""
+    return voter_set is not None and acceptor in voter_set.acceptors.values()
+
+
+def is_first(number: int) -> bool:
+    """Return whether this is the initial voter set or one formed by a rescue. Such a set inherits no values (rule 5)."""
+    return number == 1 or number % ERA == 0
+
+
+def is_retired_era(number: int, newest: VoterSet | None) -> bool:
+    """Return whether a rescue happened between voter set `number` and `newest`. The older set then may not vote (rule 5)."""
+    return newest is not None and number // ERA < newest.number // ERA
+
+
+def rescued(number: int, acceptors: Mapping[str, str]) -> VoterSet:
+    """Return the voter set that replaces voter set `number` in a quorum rescue. It consists of `acceptors` (rule 5)."""
+    return following(VoterSet((number // ERA + 1) * ERA - 1, {}), acceptors)
+
+
+def following(voter_set: VoterSet, acceptors: Mapping[str, str]) -> VoterSet:
+    """Return the successor of a voter set, with the given acceptors."""
+    require(0 < len(acceptors) <= ACCEPTORS_MAX, "a voter set has 1 to {} acceptors", ACCEPTORS_MAX)
+    require(len(set(acceptors.values())) == len(acceptors), "two stores of a voter set share one acceptor id")
+    return VoterSet(voter_set.number + 1, dict(acceptors))
+
+
+def encode_voter_set(voter_set: VoterSet) -> bytes:
+    """Encode a voter set as msgpack."""
+    data: bytes = msgpack.packb([voter_set.number, dict(sorted(voter_set.acceptors.items()))], use_bin_type=True)
+    return data
+
+
+def decode_voter_set(data: bytes) -> VoterSet:
+    """Decode the output of `encode_voter_set`. Raises `ProtocolError`."""
+    try:
+        fields = msgpack.unpackb(data, use_list=True, raw=False)
+    except (ValueError, TypeError, msgpack.exceptions.UnpackException) as error:
+        raise ProtocolError(f"a voter set is not msgpack: {type(error).__name__}") from None
+    match fields:
+        case [number, acceptors]:
+            return voter_set_from(number, acceptors)
+    raise ProtocolError("a voter set of unknown shape")
+
+
+def voter_set_from(number: Any, acceptors: Any) -> VoterSet:
+    """Parse a voter set from message fields. Raises `ProtocolError`."""
+    if type(number) is int and 0 < number < NUMBER_MAX and type(acceptors) is dict and 0 < len(acceptors) <= ACCEPTORS_MAX:
+        texts = [*acceptors, *acceptors.values()]
+        if all(isinstance(text, str) and text for text in texts) and len(set(acceptors.values())) == len(acceptors):
+            return VoterSet(number, dict(acceptors))
+    raise ProtocolError("a voter set of unknown shape")

@@ -19,7 +19,7 @@ Pure. A `LogWriter` lives for one epoch and starts where ``takeover`` ends. Stor
    committed frames.
 8. A divided log must keep its `ending` (``format.inherited_frames``). So in a sealed log, the frame of rule 6 repeats the seal.
    A child that is still copying gets no such frame: its frames' contents do not depend on their writer.
-9. A healthy replica leaves only after its successor holds the whole log (``moves``), unless its store is draining.
+9. A healthy replica leaves only after its successor holds the whole log (``ensemble``), unless its store is draining.
 10. A store is *released*, and deletes its frames, only while the confirmed record does not name it, no change is under way, and
     all replicas hold the whole log. A release is a numbered JOIN, so it cannot undo a later JOIN by this or a newer writer.
 
@@ -39,15 +39,16 @@ from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.replication.disk_space import stores_to_do_without
 from trilogue.actors.protocol.replication.ensemble import (
     EnsembleChange,
+    ReplicaMove,
     ReplicationOptions,
+    StallDetector,
     choose_replicas,
     is_replaced,
     merged,
+    move_between,
     with_range,
 )
-from trilogue.actors.protocol.replication.moves import ReplicaMove, move_between
 from trilogue.actors.protocol.replication.partition_record import PartitionRecord, Replica, recorded_intervals
-from trilogue.actors.protocol.replication.stalls import StallDetector
 from trilogue.actors.protocol.replication.writer_events import (
     Backfill,
     BackfillDoneEvent,

@@ -5,7 +5,7 @@ Messages arrive in four ways. ``streams`` decides the batches of clients. Mutati
 number in the session, `last_n`:
 
 - A run that starts at or below `last_n` is a retry, which precedes all refusals. Once all earlier records are committed, it is
-  compared with the stored messages (``duplicates``). The part above `last_n` is new.
+  compared with the stored messages (``conditional_writes``). The part above `last_n` is new.
 - A run that starts above `last_n + 1` is refused with the expected number, and nothing of it is stored.
 - A run that starts at `last_n + 1` gets the session's next seqs, unless the session is closed or a limit is exceeded.
 
@@ -50,19 +50,19 @@ from trilogue.actors.protocol.format.records import (
 from trilogue.actors.protocol.format.refusals import Code
 from trilogue.actors.protocol.ids import KEY_BYTES_MAX, STREAMS, has_epochs, partition_of
 from trilogue.actors.protocol.limits import KIB, Limits
+from trilogue.actors.protocol.sequencing.conditional_writes import (
+    checked_sender_id,
+    gap_or_closed_refusal,
+    invalid_names_refusal,
+    resolve_write,
+    too_large,
+    unavailable,
+)
 from trilogue.actors.protocol.sequencing.copies import Copy, decide_copy
-from trilogue.actors.protocol.sequencing.duplicates import resolve_write
 from trilogue.actors.protocol.sequencing.message_cache import Tails
 from trilogue.actors.protocol.sequencing.mutations import Mutation, MutationOutcome, MutationResult, decide
 from trilogue.actors.protocol.sequencing.placements import Placement, decide_placement
 from trilogue.actors.protocol.sequencing.record_queue import MESSAGE_OVERHEAD_BYTES, RECORD_OVERHEAD_BYTES, RecordQueue
-from trilogue.actors.protocol.sequencing.refusals import (
-    checked_sender_id,
-    gap_or_closed_refusal,
-    invalid_names_refusal,
-    too_large,
-    unavailable,
-)
 from trilogue.actors.protocol.sequencing.sequencer_events import (
     WRITTEN_BODIES,
     AckedEffect,

@@ -4,7 +4,7 @@ A session is *hot* while its whole state is cached. An evicted session without p
 which it becomes hot again without a store. Any other session is *cold*. The rules are:
 
 - *Lookups.* A session or sender that is not cached may still exist in the log, so a store is asked about it. Two cases need
-  no lookup. A session is new if the Bloom filter excludes it (``uncached_names``). A sender is new if it is missing from a
+  no lookup. A session is new if the Bloom filter excludes it (``uncached_filters``). A sender is new if it is missing from a
   `whole` state, which lists all senders that have their own numbers in the session.
 - *Eviction.* The least recently used state goes first. A state stays while it has uncommitted records or a request waits for
   it. If a session has too many senders, the oldest are evicted and the state is no longer whole.
@@ -14,9 +14,9 @@ which it becomes hot again without a store. Any other session is *cold*. The rul
   need. Its result releases them up to the first one that needs more, so the work for a result does not grow with the queue.
 - *The cache is newer* than a lookup's result. For a cached session, the result supplies only the missing senders and keys.
 - *Keys* follow the same rules as senders, with `keys_whole` in place of `whole`. The evicted keys of such a state go into a
-  Bloom filter (``evicted_keys``), so that its new keys still need no lookup. Evicting an expired key changes neither the filter
-  nor `covers_upto`, unless it may be a call's key, which a store can renew. New keys that arrive in bulk *bypass* the cache,
-  and go into the filter. No store knows them before their commit, so a lookup of their session caches them.
+  Bloom filter (``uncached_filters``), so that its new keys still need no lookup. Evicting an expired key changes neither the
+  filter nor `covers_upto`, unless it may be a call's key, which a store can renew. New keys that arrive in bulk *bypass* the
+  cache, and go into the filter. No store knows them before their commit, so a lookup of their session caches them.
 - At most `states_names_max` names (of sessions, senders and keys) are being looked up at any time. Further names wait, and are
   then requested together.
 """
@@ -34,9 +34,8 @@ from trilogue.actors.protocol.format.idempotency_keys import NO_MESSAGE, UNREAD_
 from trilogue.actors.protocol.format.records import NO_PROPERTIES
 from trilogue.actors.protocol.invariants import require
 from trilogue.actors.protocol.limits import Limits
-from trilogue.actors.protocol.sequencing.evicted_keys import EvictedKeys
 from trilogue.actors.protocol.sequencing.sequencer_events import HeadsLoadedEffect, LookupEffect, Source, StoredSessionState
-from trilogue.actors.protocol.sequencing.uncached_names import UncachedNames
+from trilogue.actors.protocol.sequencing.uncached_filters import EvictedKeys, UncachedNames
 from trilogue.wire import Batch, SessionStateQuery
 
 EVICTED_DELETIONS_MAX = 16_384
@@ -46,7 +45,7 @@ look them up, so that a larger burst would cost more for each session."""
 PINNED_AT_ONCE = 64
 """An eviction pass stops after it has met this many states that cannot be evicted, or as many as it should evict."""
 HOT_PER_NEW_SESSION = 1_024
-"""Sets how fast existing session names are loaded into the Bloom filter (``uncached_names``). One page of names is read each
+"""Sets how fast existing session names are loaded into the Bloom filter (``uncached_filters``). One page of names is read each
 time lookups have found `sessions_hot_max` / HOT_PER_NEW_SESSION new sessions."""
 EVICTIONS_KEPT_MAX = 64
 """How many eviction passes remember their `_Committed`. A session stays cached for about 16 passes after its last record."""

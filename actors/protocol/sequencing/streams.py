@@ -36,9 +36,15 @@ from trilogue.actors.protocol.format.records import ALIAS, SKIP, Numbered, run_s
 from trilogue.actors.protocol.format.refusals import Code
 from trilogue.actors.protocol.ids import STREAMS, partition_of, stream_id_of
 from trilogue.actors.protocol.limits import Limits
-from trilogue.actors.protocol.sequencing.duplicates import CONFLICT_TEXT, UNREAD_TEXT, originals_in
+from trilogue.actors.protocol.sequencing.conditional_writes import (
+    CONFLICT_TEXT,
+    UNKNOWN_STATE_TEXT,
+    UNREAD_TEXT,
+    closed_text,
+    elsewhere_text,
+    originals_in,
+)
 from trilogue.actors.protocol.sequencing.record_queue import RECORD_OVERHEAD_BYTES, RecordQueue
-from trilogue.actors.protocol.sequencing.refusals import UNKNOWN_STATE_TEXT, closed_text, elsewhere_text
 from trilogue.actors.protocol.sequencing.restricted_calls import has_call, is_call, key_to_use, own_key, with_key_use
 from trilogue.actors.protocol.sequencing.sequencer_events import (
     Effect,

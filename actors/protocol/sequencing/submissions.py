@@ -10,7 +10,7 @@ from trilogue.actors.protocol.errors import ProtocolError, UsageError
 from trilogue.actors.protocol.format.headers import check_packed
 from trilogue.actors.protocol.format.refusals import Code
 from trilogue.actors.protocol.ids import SENDER_BYTES_MAX, SESSION_BYTES_MAX, check_sender, check_session
-from trilogue.actors.protocol.sequencing.refusals import too_large_text
+from trilogue.actors.protocol.sequencing.conditional_writes import too_large_text
 from trilogue.actors.protocol.sequencing.sequencer_events import AnsweredEffect, check_keys
 from trilogue.wire import Batch, RowNote
 

@@ -1,4 +1,4 @@
-"""Compact tables with two numbers for each frame of a chain. The frames of a span share one row (``format.spans``)."""
+"""Compact tables with two numbers for each frame of a chain. The frames of a span share one row (``format.folds``)."""
 
 from array import array
 from bisect import bisect_left

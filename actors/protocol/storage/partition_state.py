@@ -24,7 +24,7 @@ The running store and the journal scan share this code, so a replay reproduces t
    incarnation. A `certain` store is not necessarily a *replica*: it must also be named in the partition record. The writer
    names it there only after sending it every frame that a replica needs.
 9. A join at `RELEASE_BASE` is a *release*: the store forgets all frames, and keeps only its fence.
-10. A span counts as its frames, which are committed (``format.spans``). It is kept or dropped whole. A backfilled span is
+10. A span counts as its frames, which are committed (``format.folds``). It is kept or dropped whole. A backfilled span is
     clipped to the frames that the store lacks (`part_wanted`).
 """
 
@@ -34,8 +34,8 @@ from collections.abc import Iterable, Iterator, Sequence
 from itertools import groupby
 from typing import NamedTuple
 
+from trilogue.actors.protocol.format.folds import Link
 from trilogue.actors.protocol.format.frames import SPAN_VERSION, Header
-from trilogue.actors.protocol.format.spans import Link
 from trilogue.actors.protocol.invariants import require, violated
 from trilogue.actors.protocol.storage.frame_table import FrameTable, TwoEndedArray
 from trilogue.actors.protocol.storage.frame_table import Interval as Interval

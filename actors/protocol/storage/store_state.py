@@ -19,9 +19,9 @@ from typing import Any, NamedTuple
 from trilogue import wire
 from trilogue.actors.protocol.errors import ProtocolError
 from trilogue.actors.protocol.format.compacted_frame import header_of
+from trilogue.actors.protocol.format.folds import Link, clipped
 from trilogue.actors.protocol.format.frames import VERSION, Header, decode_frame
 from trilogue.actors.protocol.format.refusals import Code
-from trilogue.actors.protocol.format.spans import Link, clipped
 from trilogue.actors.protocol.invariants import require
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.storage.partition_state import Fence, Interval, PartitionState

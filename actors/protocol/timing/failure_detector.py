@@ -7,13 +7,23 @@
    be busy. Its timeout therefore grows to three times the longest recent delay, up to `silence_longest_ms`.
 
 The caller passes in the time, in ms. A wrong decision costs time, but never loses a message.
+
+Chooses the stores that get a writer's next heartbeat, so that their number does not grow with the cluster. Pure.
+
+A takeover asks only the replicas about heartbeats. Any other store can merely report a newer writer, so those take turns.
+
+Lengthens timeouts while a peer responds slowly, so that overload does not cause retries that add to it. Pure.
 """
 
+from collections.abc import Collection, Iterable
 from typing import Final
 
 from trilogue.actors.protocol.limits import Limits
 
 DELAYS_WAITED: Final = 3
+RESPONSE_TIMES_WAITED: Final = 4
+PATIENCE_S_MAX: Final = 5.0
+_WEIGHT: Final = 0.125
 
 
 class AwakeTime:
@@ -91,3 +101,38 @@ class FailureDetector:
     def is_gone(self, now_ms: float) -> bool:
         """Return whether the peer's heartbeat timeout has expired."""
         return now_ms - self._heard_ms >= self.patience_ms
+
+
+class HeartbeatTargets:
+    """The choices of one writer. Stores are identified by their keys."""
+
+    def __init__(self) -> None:
+        # Former replicas stay in this set. They would take rare heartbeats for late ones, and so delay a later takeover.
+        self._regular: set[str] = set()
+        self._turn = 0
+
+    def choose(self, connected: Collection[str], replicas: Iterable[str], *, is_blocked: bool) -> list[str]:
+        """Return some of the `connected` stores. A writer whose acks are blocked may be deposed, and so addresses all."""
+        self._regular = self._regular.union(replicas).intersection(connected)
+        others = [key for key in connected if key not in self._regular]
+        if is_blocked or not others:
+            return [*connected]
+        self._turn = (self._turn + 1) % len(others)
+        return [key for key in connected if key in self._regular or key == others[self._turn]]
+
+
+class ResponseTime:
+    """A moving average of the time until a response."""
+
+    __slots__ = ("seconds",)
+
+    def __init__(self) -> None:
+        self.seconds = 0.0
+
+    def note(self, seconds: float) -> None:
+        """Record the time that one response took."""
+        self.seconds += (seconds - self.seconds) * _WEIGHT
+
+    def patience_s(self, least_s: float, most_s: float = PATIENCE_S_MAX) -> float:
+        """Return the time after which a response is overdue. It is `least_s` for a fast peer."""
+        return max(least_s, min(RESPONSE_TIMES_WAITED * self.seconds, most_s))

@@ -13,8 +13,8 @@ from operator import attrgetter
 from typing import Any, NamedTuple, Protocol
 
 from trilogue.actors.protocol.errors import MessageTooLarge, UsageError
-from trilogue.actors.protocol.format.call_standing import OpenWaits
-from trilogue.actors.protocol.format.setbacks import NO_SETBACKS, Setbacks
+from trilogue.actors.protocol.format.handler_sessions import OpenWaits
+from trilogue.actors.protocol.format.marks import NO_SETBACKS, Setbacks
 from trilogue.actors.protocol.ids import is_imported_id
 from trilogue.commits.calls.call_messages import Arguments, CallMessage, cause_of_call, setting_of_timer
 from trilogue.commits.calls.continuations import Continuation

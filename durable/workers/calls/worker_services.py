@@ -5,7 +5,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
 from typing import Any, Protocol
 
-from trilogue.actors.protocol.format.setbacks import Setbacks
+from trilogue.actors.protocol.format.marks import Setbacks
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.messages import Message
 from trilogue.client.calls.early_results import Listening

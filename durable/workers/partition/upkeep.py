@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable
 from typing import Final, NamedTuple
 
 from trilogue.actors.protocol.errors import TrilogueError
-from trilogue.actors.runtime.log_repeats import HANDLER_LOGS
+from trilogue.actors.runtime.event_log import HANDLER_LOGS
 from trilogue.client.commit_io.partition_io import PartitionAccess
 from trilogue.durable.bookkeeping import failure_review, sweeping
 from trilogue.durable.bookkeeping.failure_eviction import FloodGuard

@@ -53,7 +53,7 @@ from trilogue.actors.protocol.delivery.contests import Begun
 from trilogue.actors.protocol.delivery.shares import ALL_SHARES, share_of
 from trilogue.actors.protocol.format.handler_sessions import LogKind
 from trilogue.actors.protocol.format.headers import Content
-from trilogue.actors.protocol.format.late_calls import with_late_calls
+from trilogue.actors.protocol.format.idempotency_keys import with_late_calls
 from trilogue.actors.protocol.format.records import ERASED, RUN, RUN_FIELDS, Run, headers_of
 from trilogue.actors.protocol.format.refusals import Code
 from trilogue.actors.protocol.ids import HIDDEN, OUTBOX_ID_HEX_DIGITS, is_imported_id, sender_id_of, sender_of

@@ -6,8 +6,7 @@ from enum import Enum, auto
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 
 from trilogue.actors.protocol.delivery.contests import Begun
-from trilogue.actors.protocol.format.call_standing import OpenWaits
-from trilogue.actors.protocol.format.handler_sessions import LogKind, Results, Stall
+from trilogue.actors.protocol.format.handler_sessions import LogKind, OpenWaits, Results, Stall
 from trilogue.actors.protocol.format.headers import Content
 from trilogue.actors.protocol.format.records import Run
 from trilogue.actors.protocol.invariants import violated

@@ -18,7 +18,7 @@ from itertools import takewhile
 from operator import attrgetter
 from typing import Final
 
-from trilogue.actors.protocol.format.call_standing import waits_of_suspension
+from trilogue.actors.protocol.format.handler_sessions import waits_of_suspension
 from trilogue.actors.protocol.ids import is_handler_id, sender_of
 from trilogue.actors.protocol.limits import Limits
 from trilogue.commits.calls.call_messages import cause_of_timer

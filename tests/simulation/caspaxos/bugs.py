@@ -10,8 +10,8 @@ from planting import Patch, Setter, plant
 
 from caspaxos.world import World
 from trilogue.actors.protocol.register import proposal as proposals
-from trilogue.actors.protocol.register import voter_set as voter_sets
 from trilogue.actors.protocol.register import votes
+from trilogue.actors.protocol.register import votes as voter_sets
 from trilogue.actors.protocol.register.proposal import Proposal, ProposalDoneEffect, RegisterCompareAndSet, VersionConflict
 from trilogue.actors.protocol.register.votes import AcceptorCell, Ballot, Ballots, Vote
 

@@ -10,8 +10,8 @@ from typing import Any
 from caspaxos.checker import NEXT, RegisterChecker
 from trilogue.actors.protocol.invariants import InvariantBroken
 from trilogue.actors.protocol.register import proposal as proposals
-from trilogue.actors.protocol.register import voter_set as voter_sets
 from trilogue.actors.protocol.register import votes
+from trilogue.actors.protocol.register import votes as voter_sets
 
 STORES = "abcde"
 KEYS = ("x", "y")

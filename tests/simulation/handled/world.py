@@ -16,6 +16,7 @@ from trilogue.actors.protocol.delivery.feed_filters import pack_patterns
 from trilogue.actors.protocol.delivery.feeds import FeedOwnership, FeedResponse, Feeds, WorkerSlot, in_feed
 from trilogue.actors.protocol.delivery.shares import ALL_SHARES
 from trilogue.actors.protocol.format.idempotency_keys import KnownKey
+from trilogue.actors.protocol.format.marks import NO_SETBACKS
 from trilogue.actors.protocol.format.records import (
     GONE,
     KEYED,
@@ -28,7 +29,6 @@ from trilogue.actors.protocol.format.records import (
     pack_records,
     unpack_items,
 )
-from trilogue.actors.protocol.format.setbacks import NO_SETBACKS
 from trilogue.actors.protocol.ids import partition_of
 from trilogue.actors.protocol.limits import MIB, Limits
 from trilogue.actors.protocol.sequencing import sequencer_events as submissions

@@ -9,7 +9,7 @@ from trilogue.actors.protocol.format.inherited_frames import ChildFilter
 from trilogue.actors.protocol.format.records import Inherited
 from trilogue.actors.protocol.replication import log_writer
 from trilogue.actors.replication.replicated_log import ReplicatedLog
-from trilogue.actors.session.log_marks import LogMarks
+from trilogue.actors.session.followers import LogMarks
 
 SEEDS_MAX = 60
 

@@ -13,8 +13,8 @@ from trilogue.actors.protocol.delivery import excerpts, pattern_pages
 from trilogue.actors.protocol.format import watermarks
 from trilogue.actors.protocol.format.records import ExpiryRule
 from trilogue.actors.session import retention
-from trilogue.actors.session.list_and_seek import SessionSearch
-from trilogue.actors.session.log_time import LogTime
+from trilogue.actors.session.open_partition import LogTime
+from trilogue.actors.session.reads import SessionSearch
 from trilogue.actors.store import pattern_scan
 from trilogue.client import Client
 from trilogue.client.reading import page_steps

@@ -14,8 +14,8 @@ from history_checker.journals import FILL, FRAME, HEADER, MAGIC, THIN
 from real_shells.seeded_run import COPIES, Outcome, Plan, SystemRun, plan_of, play
 from real_shells.system import Disk
 from trilogue.actors.protocol.limits import KIB, tuned
+from trilogue.actors.protocol.replication.ensemble import ReplicaMove
 from trilogue.actors.protocol.replication.log_writer import LogWriter
-from trilogue.actors.protocol.replication.moves import ReplicaMove
 from trilogue.actors.protocol.storage.store_state import WriteJoin
 from trilogue.actors.store.compactor import Compactor
 from trilogue.actors.store.contents import StoreContents

@@ -14,9 +14,9 @@ from real_shells.seeded_run import FAULTS_END_S, PATIENCE_S, Plan, SystemRun, pl
 from real_shells.system import PORT, TOKEN
 from real_shells.world import BEGIN_S, Process
 from trilogue.actors.protocol.limits import tuned
-from trilogue.actors.protocol.sequencing.evicted_keys import EvictedKeys
 from trilogue.actors.protocol.sequencing.sequencer import Sequencer
 from trilogue.actors.protocol.sequencing.session_cache import SessionStates
+from trilogue.actors.protocol.sequencing.uncached_filters import EvictedKeys
 from trilogue.client import Client, ConflictingKey
 from trilogue.cluster.files import SUPERVISOR
 

@@ -45,7 +45,7 @@ from trilogue.actors.protocol.replication.writer_events import (
     WriteRecordEffect,
     WriterTickEvent,
 )
-from trilogue.actors.protocol.sequencing import duplicates, sequencer, session_cache, streams
+from trilogue.actors.protocol.sequencing import conditional_writes, sequencer, session_cache, streams
 from trilogue.actors.protocol.sequencing.record_queue import RecordQueue
 from trilogue.actors.protocol.sequencing.sequencer import Sequencer
 from trilogue.actors.protocol.sequencing.sequencer_events import (
@@ -1018,5 +1018,16 @@ DETECTED_WITHOUT_INVARIANTS = ["merge_early", "fence_unwritten", "seq_starts_aga
 
 def without_invariants() -> list[Patch]:
     """Return the patches that disable the product's invariant checks."""
-    modules = (partition_state, log, duplicates, sequencer, session_cache, store, recent, subscriptions, takeover, writer)
+    modules = (
+        partition_state,
+        log,
+        conditional_writes,
+        sequencer,
+        session_cache,
+        store,
+        recent,
+        subscriptions,
+        takeover,
+        writer,
+    )
     return [(module, check, lambda *_: None) for module in modules for check in {"require", "violated"} & vars(module).keys()]

@@ -12,8 +12,8 @@ from typing import Any
 from simulated.register import Register, Then
 from simulated.scheduler import Process
 from trilogue.actors.protocol.register import proposal as proposals
-from trilogue.actors.protocol.register import voter_set as voter_sets
 from trilogue.actors.protocol.register import votes
+from trilogue.actors.protocol.register import votes as voter_sets
 from trilogue.actors.protocol.replication.partition_record import decode_record, encode_record
 
 KEY = "partition/0"

@@ -3,8 +3,7 @@
 import json
 import logging
 
-from trilogue.actors.runtime.event_log import EventLog
-from trilogue.actors.runtime.log_repeats import LogRepeats
+from trilogue.actors.runtime.event_log import EventLog, LogRepeats
 
 TEXT = "a\x1b[2J\x85\r\u202e\nERROR forged"
 SHOWN = "a\\x1b[2J\\x85\\r\\u202e\n  | ERROR forged"

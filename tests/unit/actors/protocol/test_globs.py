@@ -12,9 +12,8 @@ from trilogue.actors.protocol.delivery.excerpts import Excerpt
 from trilogue.actors.protocol.delivery.pattern_pages import LogPosition, PageBuilder, PageQuery
 from trilogue.actors.protocol.format.records import Run
 from trilogue.actors.protocol.format.watermarks import ExpiryRule, Watermarks
-from trilogue.actors.protocol.globs import Automaton, matcher
+from trilogue.actors.protocol.globs import Automaton, covers, matcher, may_overlap
 from trilogue.actors.protocol.name_filter import NameFilter
-from trilogue.actors.protocol.pattern_relations import covers, may_overlap
 from trilogue.actors.protocol.rights import Rights
 
 pytestmark = pytest.mark.quick

@@ -8,7 +8,7 @@ import pytest
 
 from trilogue.actors.protocol.format.records import ExpiryRule
 from trilogue.actors.protocol.format.watermarks import NO_WATERMARKS
-from trilogue.actors.protocol.pattern_relations import covers, may_overlap
+from trilogue.actors.protocol.globs import covers, may_overlap
 
 pytestmark = pytest.mark.quick
 

@@ -27,11 +27,21 @@ from trilogue.actors.protocol.register.proposal import (
     VersionConflict,
     VoteEvent,
 )
-from trilogue.actors.protocol.register.voter_set import (
+from trilogue.actors.protocol.register.votes import (
+    EMPTY,
     ERA,
+    NO_BALLOT,
     VOTER_SET_KEY,
+    AcceptorCell,
+    Ballot,
+    Ballots,
     KnownVoterSets,
+    Value,
+    Vote,
     VoterSet,
+    accept,
+    ballot_from,
+    check_key,
     decode_voter_set,
     encode_voter_set,
     following,
@@ -39,23 +49,11 @@ from trilogue.actors.protocol.register.voter_set import (
     is_first,
     is_retired_era,
     is_voter,
-    rescued,
-    voter_set_from,
-)
-from trilogue.actors.protocol.register.votes import (
-    EMPTY,
-    NO_BALLOT,
-    AcceptorCell,
-    Ballot,
-    Ballots,
-    Value,
-    Vote,
-    accept,
-    ballot_from,
-    check_key,
     prepare,
+    rescued,
     value_from,
     vote_from_prepare,
+    voter_set_from,
 )
 
 pytestmark = pytest.mark.quick

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from trilogue.actors.protocol.limits import Limits
-from trilogue.actors.replication import store_queries
+from trilogue.actors.replication import store_links
 
 WALL_US = 1_800_000_000_000_000
 
@@ -20,7 +20,7 @@ def test_network_delay_does_not_make_a_stores_clock_seem_behind(monkeypatch, sto
             return [WALL_US + 1_000 + store_ahead_us]
 
     store = Store()
-    monkeypatch.setattr(store_queries, "boot_us", lambda: store.now_us)
-    monkeypatch.setattr(store_queries, "wall_us", lambda: WALL_US + store.now_us)
-    reading = asyncio.run(store_queries.read_clocks([store], Limits()))
+    monkeypatch.setattr(store_links, "boot_us", lambda: store.now_us)
+    monkeypatch.setattr(store_links, "wall_us", lambda: WALL_US + store.now_us)
+    reading = asyncio.run(store_links.read_clocks([store], Limits()))
     assert reading.clock_us == WALL_US + 6_000 + expected_ahead_us

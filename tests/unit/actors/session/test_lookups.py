@@ -9,7 +9,7 @@ from trilogue import wire
 from trilogue.actors.protocol.errors import Unavailable
 from trilogue.actors.protocol.limits import tuned
 from trilogue.actors.protocol.sequencing.sequencer_events import LookupEffect, LookupResultEvent, StoredSessionState
-from trilogue.actors.protocol.sequencing.uncached_names import UncachedNames
+from trilogue.actors.protocol.sequencing.uncached_filters import UncachedNames
 from trilogue.actors.protocol.timing.log_clock import Times
 from trilogue.actors.replication.replicated_log import ReplicatedLog, StoresBehind
 from trilogue.actors.session import lookups

@@ -24,15 +24,14 @@ from trilogue.actors.protocol.errors import Corrupt, Unavailable
 from trilogue.actors.protocol.format.refusals import Code
 from trilogue.actors.protocol.ids import partition_of
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits, tuned
-from trilogue.actors.protocol.sequencing.uncached_names import UncachedNames
+from trilogue.actors.protocol.sequencing.uncached_filters import UncachedNames
 from trilogue.actors.replication.replicated_log import ReplicatedLog
 from trilogue.actors.session import actor as session_actor
 from trilogue.actors.session.call_results import CallResults
+from trilogue.actors.session.lookups import PageReads
 from trilogue.actors.session.open_partition import OpenPartition
-from trilogue.actors.session.page_reads import PageReads
 from trilogue.actors.session.read_only_calls import ReadOnlyCalls
-from trilogue.actors.session.recalls import Recalls
-from trilogue.actors.session.signs_of_life import SignsOfLife
+from trilogue.actors.session.submissions import Recalls, SignsOfLife
 from trilogue.actors.store import actor as store_actor
 from trilogue.actors.store import reader
 from trilogue.actors.store.reader import StoreReader

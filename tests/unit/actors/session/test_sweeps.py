@@ -7,7 +7,7 @@ import pytest
 
 from trilogue.actors.protocol.format.records import FOLD
 from trilogue.actors.protocol.limits import Limits
-from trilogue.actors.session.folding import Folding
+from trilogue.actors.session.retention import Folding
 
 
 @pytest.mark.parametrize("found_after_s", [13, 70, 610])

@@ -16,7 +16,7 @@ from trilogue.actors.net.connection import Refused
 from trilogue.actors.protocol.errors import Corrupt, DirectoryUnusable, NewerFormat, ProtocolError, WrongCluster
 from trilogue.actors.protocol.format.refusals import Code
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
-from trilogue.actors.protocol.register.voter_set import ERA
+from trilogue.actors.protocol.register.votes import ERA
 from trilogue.actors.runtime.sqlite import open_sqlite
 from trilogue.actors.store import acceptor as acceptors
 from trilogue.actors.store.acceptor import FILE, Acceptor

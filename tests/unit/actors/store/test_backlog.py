@@ -5,8 +5,7 @@ import asyncio
 import pytest
 
 from in_process_system import in_system
-from trilogue.actors.store.backlog import StoreBacklog
-from trilogue.actors.store.pacing import Slice
+from trilogue.actors.store.pacing import Slice, StoreBacklog
 
 MIB = 1024 * 1024
 SEGMENT_BYTES = 64 * MIB

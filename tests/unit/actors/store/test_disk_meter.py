@@ -6,13 +6,13 @@ from types import SimpleNamespace
 import pytest
 
 from trilogue.actors.runtime.counters import Counts
-from trilogue.actors.store import disk_meter
-from trilogue.actors.store.disk_meter import DiskMeter
+from trilogue.actors.store import disk_reports
+from trilogue.actors.store.disk_reports import DiskMeter
 
 
 @pytest.fixture
 def journal(tmp_path, monkeypatch):
-    monkeypatch.setattr(disk_meter, "_wakeup_us", lambda: 1_000)
+    monkeypatch.setattr(disk_reports, "_wakeup_us", lambda: 1_000)
     return SimpleNamespace(directory=tmp_path, bytes_written=0)
 
 

@@ -28,7 +28,7 @@ from trilogue.actors.protocol.format.records import (
 from trilogue.actors.protocol.ids import producer_id_of
 from trilogue.actors.protocol.limits import MIB, tuned
 from trilogue.actors.protocol.provenance import form_of, shown_time_us
-from trilogue.actors.protocol.sequencing.duplicates import originals_in
+from trilogue.actors.protocol.sequencing.conditional_writes import originals_in
 from trilogue.actors.protocol.sequencing.mutations import APPEND, REPLACE, Mutation, MutationOutcome, decide
 from trilogue.actors.protocol.sequencing.placements import PlacedMessage, Placement, decide_placement
 from trilogue.actors.protocol.sequencing.sequencer import Sequencer

@@ -8,8 +8,8 @@ from sizes import full_size
 from trilogue import wire
 from trilogue.actors.protocol.errors import Corrupt
 from trilogue.actors.protocol.format.compacted_frame import header_of, payload_of_records
+from trilogue.actors.protocol.format.folds import ChainFollower
 from trilogue.actors.protocol.format.records import EDIT, FOLD, REVISED, Alias, Run, Skip, unpack_items
-from trilogue.actors.protocol.format.spans import ChainFollower
 from trilogue.actors.protocol.ids import STREAMED, STREAMS
 from trilogue.actors.protocol.limits import tuned
 from trilogue.cluster.verify.log_checker import Findings, PartitionChecker

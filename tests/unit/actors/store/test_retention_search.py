@@ -11,9 +11,9 @@ import pytest
 
 from trilogue import wire
 from trilogue.actors.protocol.format.records import EXPIRY, FLOOR, GONE, TRIM
-from trilogue.actors.store import frame_positions, reader, retention_search
+from trilogue.actors.store import frame_positions, reader, searches
 from trilogue.actors.store.frame_positions import _SUMMED_AT_ONCE, FramePositions
-from trilogue.actors.store.retention_search import IDLE_FRAMES_MAX, RetentionSearch
+from trilogue.actors.store.searches import IDLE_FRAMES_MAX, RetentionSearch
 from trimmed_store import ANN, SMALL, Store, filled, run
 
 FRAMES = 3 * _SUMMED_AT_ONCE + 100
@@ -125,7 +125,7 @@ def test_a_frame_that_was_lost_on_all_stores_does_not_make_earlier_frames_expire
 def test_a_slow_store_finds_the_expired_frames(looking: Looking, monkeypatch: pytest.MonkeyPatch, limits: Any) -> None:
     """A second passes whenever the store looks at its clock."""
     store, seconds = looking.store, count()
-    for module in (reader, retention_search):
+    for module in (reader, searches):
         monkeypatch.setattr(module, "monotonic", lambda: next(seconds), raising=False)
     reads = reader.StoreReader(store.journal, store.held, store.indexes, store.found_bad, SMALL)
     assert reads.reading(wire.Old(*limits, []).at(0, 171))() == (101 if limits[0] else 171)

@@ -10,8 +10,8 @@ import pytest
 
 from in_process_system import TOKEN, in_system
 from trilogue import Client, InvalidRange, reshare
-from trilogue.actors.replication import store_queries
-from trilogue.actors.session import log_time
+from trilogue.actors.replication import store_links
+from trilogue.actors.session import open_partition
 from trilogue.actors.store import actor as store_actor
 from trilogue.client import Prefix, Rights, Unavailable, UsageError, new_token
 from trilogue.testing import TestSystem
@@ -26,7 +26,7 @@ def virtual_log_time():
     """Let the servers' clocks follow the event loop's."""
     ahead_us = time.time_ns() // 1000 - monotonic_ns() // 1000
     with pytest.MonkeyPatch.context() as patch:
-        for module, name in (log_time, "boot_us"), *product((store_actor, store_queries), ("boot_us", "wall_us")):
+        for module, name in (open_partition, "boot_us"), *product((store_actor, store_links), ("boot_us", "wall_us")):
             patch.setattr(module, name, lambda: ahead_us + monotonic_ns() // 1000)
         yield
 

@@ -17,7 +17,7 @@ from trilogue import wire
 from trilogue.actors.net.connection import Connection
 from trilogue.actors.net.tokens import token_with_patterns
 from trilogue.actors.protocol.limits import tuned
-from trilogue.actors.session.log_time import LogTime
+from trilogue.actors.session.open_partition import LogTime
 from trilogue.actors.store import reader
 from trilogue.client import Client, Forbidden, HistoryTrimmed, InvalidRange, InvalidSession, Rights
 from trilogue.cluster.gateway import Gateway

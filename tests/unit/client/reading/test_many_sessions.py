@@ -17,8 +17,8 @@ from trilogue.actors.net.tokens import token_with_patterns
 from trilogue.actors.protocol.delivery.fan_out import PartitionSubscriptions
 from trilogue.actors.protocol.errors import Corrupt
 from trilogue.actors.session import readers
-from trilogue.actors.store import catch_up
 from trilogue.actors.store import reader as store_reader
+from trilogue.actors.store import searches
 from trilogue.actors.store.reader import StoreReader
 from trilogue.client import Rights
 
@@ -97,11 +97,11 @@ async def test_every_kind_of_session_is_delivered_in_its_current_form(system, st
     await check_every_kind_of_session(system, state)
 
 
-@fails_without(catch_up, "_is_changed", " or location.first_seq <= index.last_edited(session)", "")
+@fails_without(searches, "_is_changed", " or location.first_seq <= index.last_edited(session)", "")
 @in_system
 async def test_batches_that_are_cut_short_lose_nothing(system):
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(catch_up, "monotonic", itertools.count().__next__)  # Each look at the clock takes a second.
+        patch.setattr(searches, "monotonic", itertools.count().__next__)  # Each look at the clock takes a second.
         await check_every_kind_of_session(system, "on disk")
 
 
@@ -126,7 +126,7 @@ async def test_uncached_sessions_need_neither_a_state_nor_a_page(system, asked):
         with pytest.MonkeyPatch.context() as patch:
             rows, read_row = [], BundleTable._row
             patch.setattr(BundleTable, "_row", lambda *asked: rows.append(None) or read_row(*asked))
-            patch.setattr(catch_up, "monotonic", lambda: 0)
+            patch.setattr(searches, "monotonic", lambda: 0)
             async with client.subscribe(dict.fromkeys(ROOMS, 0)) as reader:
                 assert await read(reader, len(ROOMS)) == {room: [(1, b"hello", {})] for room in ROOMS}
     assert (asked[wire.CatchUp], len(rows) < len(ROOMS) // 4) == (2, True)

@@ -1,7 +1,7 @@
 """Stores, replicas, voters, SessionActors and Supervisors go to different zones."""
 
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
-from trilogue.actors.protocol.register.voter_set import VoterSet
+from trilogue.actors.protocol.register.votes import VoterSet
 from trilogue.actors.protocol.replication.ensemble import ReplicationOptions, choose_replicas
 from trilogue.cluster.config.placement import RayNode, first_node_outside, misplaced_supervisor, plan, spread_over
 from trilogue.cluster.control.register_keeper import VoterSetWatch

@@ -3,7 +3,7 @@
 import pytest
 
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
-from trilogue.actors.protocol.register.voter_set import VoterSet
+from trilogue.actors.protocol.register.votes import VoterSet
 from trilogue.cluster.control.register_keeper import VoterSetWatch
 
 STORES = ("store-1", "store-2", "store-3", "store-4")

@@ -16,8 +16,8 @@ import pytest
 
 from handling import handled, now
 from in_process_system import PARTITIONS, System, in_system
+from trilogue.actors.protocol.globs import covers
 from trilogue.actors.protocol.limits import tuned
-from trilogue.actors.protocol.pattern_relations import covers
 from trilogue.client import SessionParked, TerminalError, UsageError
 from trilogue.cluster import App, Context, DeadLetter, Event, RetryPolicy
 from trilogue.commits.commit import HandlerCommit

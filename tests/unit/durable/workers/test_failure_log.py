@@ -8,7 +8,7 @@ from dataclasses import dataclass
 import pytest
 
 from trilogue import App
-from trilogue.actors.runtime.log_repeats import HANDLER_LOGS
+from trilogue.actors.runtime.event_log import HANDLER_LOGS
 from trilogue.durable.workers import failure_reports
 
 pytestmark = pytest.mark.real_clock

@@ -3,7 +3,7 @@
 import pytest
 
 from trilogue.actors.protocol.limits import Limits
-from trilogue.actors.protocol.replication.stalls import StallDetector
+from trilogue.actors.protocol.replication.ensemble import StallDetector
 
 pytestmark = pytest.mark.quick
 

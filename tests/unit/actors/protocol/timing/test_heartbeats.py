@@ -4,7 +4,7 @@ from collections import Counter
 
 import pytest
 
-from trilogue.actors.protocol.timing.heartbeats import HeartbeatTargets
+from trilogue.actors.protocol.timing.failure_detector import HeartbeatTargets
 
 pytestmark = pytest.mark.quick
 

@@ -7,8 +7,6 @@ A log is a sequence of *segments*, numbered from 1. Only the last one grows; the
 - A write that has returned is on disk. After `JournalFull`, the write did not happen. After `JournalBroken`, its outcome is
   unknown: all further writes stop, and the process exits.
 - Any thread may read. One thread appends. Closed segments are replaced by the store's reader thread.
-
-A `SegmentDraft` for storage backends that can replace a segment in one atomic write.
 """
 
 from collections.abc import Callable, Sequence

@@ -6,8 +6,6 @@ authenticated may send only `stranger_bytes_max` of them.
 A connector without certificates learns from the acceptor's first bytes whether to begin TLS. Those bytes are not authenticated,
 but changing them gains nothing: an acceptor with TLS gives and takes only proofs that are bound to its certificate (``tls``).
 
-Writes a connection's wire frames, singly or in batches.
-
 If several requests arrive in one socket read, their responses are batched into one socket write. Concurrent requests that start
 or end in one loop iteration are batched too. Any other message is written immediately, after the batched messages, so the order
 never changes.

@@ -1,13 +1,12 @@
 """A connection between two processes: messages, requests and responses.
 
-``framing`` defines wire frames, ``trilogue.wire`` the messages, and ``handshake`` the opening exchange. The
-parts of a connection are ``byte_stream``, ``frame_reader``, ``byte_stream``, ``handshake`` and ``pending_requests``.
-Rules:
+``framing`` defines wire frames, ``trilogue.wire`` the messages, and ``handshake`` the opening exchange. The parts of a
+connection are ``byte_stream``, ``frame_reader`` and ``pending_requests``.
 
-1. Messages are delivered only after the peer has proved that it knows the token.
-2. A malformed wire frame closes its connection with a reason (`GOODBYE`) and affects nothing else.
-3. Nothing is ever pickled.
-4. Every request completes. If the connection is lost, it raises `Unavailable`.
+- Messages are delivered only after the peer has proved that it knows the token.
+- A malformed wire frame closes its connection with a reason (`GOODBYE`) and affects nothing else.
+- Nothing is ever pickled.
+- Every request completes. If the connection is lost, it raises `Unavailable`.
 """
 
 import asyncio

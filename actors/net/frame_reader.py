@@ -1,13 +1,12 @@
-"""Splits a connection's bytes into messages, and decides when each is handled. Rules:
+"""Splits a connection's bytes into messages, and decides when each is handled.
 
-1. Oversized wire frames are refused. Until the peer is authenticated, the size limit is `handshake_bytes_max`.
-2. A connection handles at most `turn_frames_max` wire frames or `turn_bytes` per event loop iteration. The remaining wire
-   frames wait for the next iteration, and the socket is not read until then.
-3. The accepting side *holds back* a peer's wire frames while the peer does not read its responses, has too many requests in
-   flight, or is over its rate limits. The connecting side never holds back wire frames, so the two sides cannot deadlock.
-4. A long wire frame of a trusted peer gets a buffer of its own, into which the rest of it is read.
-
-The buffers into which the connections of one thread read their sockets.
+- Oversized wire frames are refused. Until the peer is authenticated, the size limit is `handshake_bytes_max`.
+- *Turns.* A connection handles at most `turn_frames_max` wire frames or `turn_bytes` per event loop iteration. The remaining
+  wire frames wait for the next iteration, and the socket is not read until then.
+- *Back-pressure.* The accepting side *holds back* a peer's wire frames while the peer does not read its responses, has too many
+  requests in flight, or is over its rate limits. The connecting side never holds back wire frames, so the two sides cannot
+  deadlock.
+- *Long frames.* A long wire frame of a trusted peer gets a buffer of its own, into which the rest of it is read.
 """
 
 import asyncio
@@ -123,14 +122,14 @@ class FrameReader:
         self._loop = asyncio.get_running_loop()
         self._buffer = bytearray()
         self._buffers = read_buffers()
-        self._long = _NOTHING  # the wire frame of rule 4; `_buffer` is empty meanwhile
+        self._long = _NOTHING  # a *long frame*; `_buffer` is empty meanwhile
         self.missing = _NOTHING  # the part of it that has not arrived
         self._bytes_max = limits.handshake_bytes_max
         self._is_trusted = False  # the peer has proved that it has all rights
         self._is_limited = False  # the peer has rate limits
         self.owed = 0  # responses that the peer still awaits
-        self._is_behind = False  # buffered wire frames are waiting (rule 2 or 3)
-        self._is_held = False  # buffered wire frames are held back (rule 3)
+        self._is_behind = False  # buffered wire frames wait for their turn, or are held back
+        self._is_held = False  # buffered wire frames are held back (*back-pressure*)
         self._is_paused = False
         self._was_delayed = False
 
@@ -205,7 +204,7 @@ class FrameReader:
             self._keep(rest)
 
     def _take(self, view: memoryview, size: int) -> int:
-        """Handle the complete wire frames in `view[:size]`, as far as rule 2 allows. Return the bytes consumed."""
+        """Handle the complete wire frames in `view[:size]`, as far as this turn allows. Return the bytes consumed."""
         receiver = self._receiver
         writer = self._writer
         frames_left = self._limits.turn_frames_max
@@ -248,12 +247,12 @@ class FrameReader:
     # ------------------------------------------------------------------ turns and back-pressure
 
     def _end_turn(self) -> None:
-        """Leave the remaining wire frames for the next loop iteration (rule 2)."""
+        """Leave the remaining wire frames for the next loop iteration (*turns*)."""
         self._is_behind = True
         self._loop.call_soon(self._resume_frames)
 
     def _holds_back(self) -> bool:
-        """Return whether back-pressure delays the peer's next wire frame (rule 3), and set `_is_held` if so."""
+        """Return whether back-pressure delays the peer's next wire frame, and set `_is_held` if so."""
         receiver = self._receiver
         if not self._may_hold_back:
             return False
@@ -270,7 +269,7 @@ class FrameReader:
         return True
 
     def owes(self, answers: int) -> None:
-        """Add `answers` (may be negative) to the number of responses that this side still owes the peer (rule 3)."""
+        """Add `answers` (may be negative) to the number of responses that this side still owes the peer (*back-pressure*)."""
         self.owed += answers
         if answers < 0 and self._is_held and self.owed == self._receiver.answers_max - 1:
             self.release()

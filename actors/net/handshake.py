@@ -1,23 +1,19 @@
 """The handshake that opens every connection: each side proves that it knows the token, and both agree on a version.
 
-Rules:
-
-1. The token is never transmitted. A proof is an HMAC over both nonces, the role of the proving side, and the `binding` of
-   TLS without certificates (``tls``).
-2. The acceptor sends its proof last, so a connector without the token learns nothing.
-3. Any unexpected message closes the connection.
-4. Each side sends its newest supported version, and both use the lower one. A side that no longer supports that version closes
-   the connection and reports which side to upgrade. The handshake's messages are the same in all versions.
-5. If the connector's token has restricted rights, the connector also sends those rights, as a *grant* (``tokens``). The
-   acceptor parses the grant only if the proof is valid.
-6. If the token later expires or is retired, the acceptor resends its challenge. The connector must then prove that it has a
-   valid token with the same rights. The acceptor sends no verdict this time.
+- The token is never transmitted. A proof is an HMAC over both nonces, the role of the proving side, and the `binding` of TLS
+  without certificates (``tls``).
+- The acceptor sends its proof last, so a connector without the token learns nothing.
+- Any unexpected message closes the connection.
+- Each side sends its newest supported version, and both use the lower one. A side that no longer supports that version closes
+  the connection and reports which side to upgrade. The handshake's messages are the same in all versions.
+- If the connector's token has restricted rights, the connector also sends those rights, as a *grant* (``tokens``). The acceptor
+  parses the grant only if the proof is valid.
+- If the token later expires or is retired, the acceptor resends its challenge. The connector must then prove that it has a
+  valid token with the same rights. The acceptor sends no verdict this time.
 
     acceptor    [b"TRLG", newest, nonce]                  challenge
     connector   [b"TRLG", newest, nonce, proof, grant?]   response
     acceptor    [0, proof, info]  or  [1, text]           verdict
-
-Runs a connection's ``handshake`` against a deadline, and repeats it when the peer's token has ended.
 """
 
 import asyncio
@@ -98,7 +94,7 @@ class Handshake:
         return self._token not in tokens or _has_expired(self.rights)
 
     def reauthenticate(self, message: list[Any], send: Send, peer: str) -> None:
-        """Handle a reauthentication message (rule 6). Raises `NotAuthorized` or `ProtocolError`."""
+        """Handle a reauthentication message. Raises `NotAuthorized` or `ProtocolError`."""
         if not self.accepting:
             self._token = ""
             self._on_challenge(message, send, peer)

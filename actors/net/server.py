@@ -1,18 +1,18 @@
-"""Listens on an address and admits only authenticated peers. Rules:
+"""Listens on an address and admits only authenticated peers.
 
-1. Unauthenticated connections never displace authenticated ones. If there are too many unauthenticated connections, the server
-   picks the host with the most of them and closes that host's oldest. A host whose handshakes fail repeatedly is *suspect*.
-   Because TLS handshakes are expensive, the handshakes of suspect hosts run in a thread, and only one starts every
-   `suspect_gap_ms`. The other suspect connections wait in a queue. Once `suspects_max` are waiting, a host that also has an
-   authenticated connection skips the queue. The handshakes of other hosts run in a second thread while more than
-   `LOOP_HANDSHAKES_MAX` connections are unauthenticated, so that a burst of them cannot delay a writer's heartbeats.
-2. The server checks each message from a principal against the principal's rights (``protocol.rights``), on every port. It reads
-   these messages only as fast as the principal's rate limits allow. A quarter of all connections is reserved for the system
-   token.
-3. When a peer's token expires or is retired, the peer must prove that it has another token with the same rights. If it cannot,
-   it is disconnected.
+- Unauthenticated connections never displace authenticated ones. If there are too many unauthenticated connections, the server
+  picks the host with the most of them and closes that host's oldest. A host whose handshakes fail repeatedly is *suspect*.
+  Because TLS handshakes are expensive, the handshakes of suspect hosts run in a thread, and only one starts every
+  `suspect_gap_ms`. The other suspect connections wait in a queue. Once `suspects_max` are waiting, a host that also has an
+  authenticated connection skips the queue. The handshakes of other hosts run in a second thread while more than
+  `LOOP_HANDSHAKES_MAX` connections are unauthenticated, so that a burst of them cannot delay a writer's heartbeats.
+- The server checks each message from a principal against the principal's rights (``protocol.rights``), on every port. It reads
+  these messages only as fast as the principal's rate limits allow. A quarter of all connections is reserved for the system
+  token.
+- When a peer's token expires or is retired, the peer must prove that it has another token with the same rights. If it cannot,
+  it is disconnected.
 
-Finds the certificates and tokens that an actor depends on, or that its peers use, and that expire soon.
+The server also finds the certificates and tokens, its own or its peers', that expire soon.
 """
 
 import asyncio
@@ -169,7 +169,7 @@ class Server:
     # ------------------------------------------------------------------ called by its connections (`ConnectionAcceptor`)
 
     def accepted(self, connection: Connection) -> None:
-        """Register a new unauthenticated connection, and start or queue its handshake (rule 1)."""
+        """Register a new unauthenticated connection, and start or queue its handshake."""
         limits = self._limits
         self._unauthenticated.setdefault(connection.machine, {})[connection] = None
         self._unauthenticated_count += 1

@@ -1,16 +1,16 @@
 """TLS 1.3 for one connection, using OpenSSL with memory buffers.
 
 A certificate directory has the layout of a Kubernetes secret: `ca.crt` (the trusted authorities), plus `tls.crt` and `tls.key`,
-which a client needs only for mutual TLS. Rules:
+which a client needs only for mutual TLS.
 
-1. The actors' certificate contains no host address, because addresses change. It is issued for the name `trilogue`, unless a
-   file called `name` gives another name.
-2. Each new connection uses the current files. If the current files are unusable, the last valid certificates stay in use.
-3. An acceptor first sends a fixed plaintext *preamble*, so that either side can report a mismatch in TLS settings. Neither side
-   ever falls back to plaintext.
-4. Without a directory, the acceptor shows a certificate that its process has made, and that no authority vouches for. The token
-   does: both proofs of the ``handshake`` cover the certificate's hash (`binding`), as in RFC 5929. Whoever relays a connection
-   must show another certificate, so the proofs fail. Nobody checks such a certificate's name or dates.
+- The actors' certificate contains no host address, because addresses change. It is issued for the name `trilogue`, unless a
+  file called `name` gives another name.
+- Each new connection uses the current files. If the current files are unusable, the last valid certificates stay in use.
+- An acceptor first sends a fixed plaintext *preamble*, so that either side can report a mismatch in TLS settings. Neither side
+  ever falls back to plaintext.
+- Without a directory, the acceptor shows a certificate that its process has made, and that no authority vouches for. The token
+  does: both proofs of the ``handshake`` cover the certificate's hash (`binding`), as in RFC 5929. Whoever relays a connection
+  must show another certificate, so the proofs fail. Nobody checks such a certificate's name or dates.
 """
 
 import contextlib

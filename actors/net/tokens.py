@@ -1,9 +1,9 @@
-"""The tokens that a process uses to authenticate itself and its peers. Rules:
+"""The tokens that a process uses to authenticate itself and its peers.
 
-1. A token file has one token per line, newest first. All are valid, so tokens can be rotated without downtime.
-2. A token with rights is ``trl1.GRANT.SECRET``. The grant is its `Rights` as base64 JSON. The secret is the grant's HMAC under
-   the system token (as in macaroons). Actors therefore need no list of issued tokens, and a grant cannot be altered.
-3. A token with rights is valid until it expires, or until the system token that issued it is retired.
+- A token file has one token per line, newest first. All are valid, so tokens can be rotated without downtime.
+- A token with rights is ``trl1.GRANT.SECRET``. The grant is its `Rights` as base64 JSON. The secret is the grant's HMAC under
+  the system token (as in macaroons). Actors therefore need no list of issued tokens, and a grant cannot be altered.
+- A token with rights is valid until it expires, or until the system token that issued it is retired.
 """
 
 import base64

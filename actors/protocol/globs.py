@@ -1,12 +1,10 @@
-"""Matches names against shell globs, in time that is linear in the name's length. Pure. Rules:
+"""Matches names against shell globs, in time that is linear in the name's length, and compares globs. Pure.
 
-1. A glob means what it means to `fnmatch.fnmatchcase`, and no glob is refused.
-2. `re` is fastest for short globs. But it takes milliseconds to compile one wide character range, and it tries a glob at each
-   position of a name. So it gets only globs for which both costs are small.
-3. Many plain names and prefixes need only a set and a binary search. They may have escapes, such as `[*]`. All other globs
-   share one `Automaton`.
-
-Compares two shell globs by the names that they match, as `fnmatch.fnmatchcase` defines them. Pure.
+- A glob means what it means to `fnmatch.fnmatchcase`, and no glob is refused.
+- `re` is fastest for short globs. But it takes milliseconds to compile one wide character range, and it tries a glob at each
+  position of a name. So it gets only globs for which both costs are small.
+- Many plain names and prefixes need only a set and a binary search. They may have escapes, such as `[*]`. All other globs share
+  one `Automaton`.
 """
 
 import re
@@ -77,7 +75,7 @@ def are_cheap(patterns: Sequence[str]) -> bool:
 
 
 def not_plain(patterns: Sequence[str]) -> list[str]:
-    """Return the patterns that are neither a name nor a prefix (rule 3)."""
+    """Return the patterns that are neither a name nor a prefix."""
     return [one for one in patterns if not _PLAIN.fullmatch(one)] if _has_specials("".join(patterns)) else []
 
 

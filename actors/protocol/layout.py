@@ -1,11 +1,11 @@
-"""Which log holds which sessions, and how that changes when a system's partitions are divided. Pure. Rules:
+"""Which log holds which sessions, and how that changes when a system's partitions are divided. Pure.
 
-1. Each partition has one log. A division gives every partition new logs, its *children*, and each attempt at a division has a
-   new *generation*. A log's number consists of its generation and its partition, so it is never reused. Where a wire message, a
-   frame or the register names a partition, it has the log's number. In generation 0, the two numbers are equal.
-2. The count grows by a whole factor, so each child has one parent (``ids.partition_of``).
-3. A child begins with one frame for each of its parent's frames (``format.inherited_frames``). So a seq, a frame index, a
-   pattern reader's position or a mark means the same in each child as it did in the parent.
+- Each partition has one log. A division gives every partition new logs, its *children*, and each attempt at a division has a
+  new *generation*. A log's number consists of its generation and its partition, so it is never reused. Where a wire message, a
+  frame or the register names a partition, it has the log's number. In generation 0, the two numbers are equal.
+- The count grows by a whole factor, so each child has one parent (``ids.partition_of``).
+- A child begins with one frame for each of its parent's frames (``format.inherited_frames``). So a seq, a frame index, a
+  pattern reader's position or a mark means the same in each child as it did in the parent.
 """
 
 from typing import Any, Final, NamedTuple

@@ -83,7 +83,7 @@ def with_edit_form(message: Message, form: int) -> Message:
 
 
 class Ack(NamedTuple):
-    """Confirms that a message is stored (G1). It gives the message's `seq`, and how many disks and machines hold the message.
+    """Confirms that a message is stored. It gives the message's `seq`, and how many disks and machines hold the message.
 
     `duplicate` is true if the program had already sent the message. The message is then not stored again, and `seq` is the
     original message's seq. Duplicates are detected by idempotency key, or by number if an outbox file was copied or restored.

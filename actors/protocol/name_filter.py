@@ -1,9 +1,9 @@
-"""Decides which session names a listing includes, and which ranges of the sorted names it must scan. Pure. Rules:
+"""Decides which session names a listing includes, and which ranges of the sorted names it must scan. Pure.
 
-1. A name is selected if it matches the pattern and starts with the prefix. If `readable` patterns are given, the name must also
-   match one of them. Patterns are case-sensitive shell globs. The prefix is literal.
-2. Internal sessions (`HIDDEN`) are never selected. The ranges exclude them, so a scan skips them entirely.
-3. Names are ordered by code point, which is also the order of their UTF-8 bytes.
+- A name is selected if it matches the pattern and starts with the prefix. If `readable` patterns are given, the name must also
+  match one of them. Patterns are case-sensitive shell globs. The prefix is literal.
+- Internal sessions (`HIDDEN`) are never selected. The ranges exclude them, so a scan skips them entirely.
+- Names are ordered by code point, which is also the order of their UTF-8 bytes.
 """
 
 import re

@@ -1,13 +1,13 @@
-"""Decides from a body's form (``body_forms``) whether it is text or JSON, and which of a message's times readers show. Rules:
+"""Decides from a body's form (``body_forms``) whether it is text or JSON, and which of a message's times readers show.
 
-1. A body has no type. It is text unless it parses as a list of JSON values without its brackets, which is how a gateway stores
-   JSON. What an import has marked as text is always text.
-2. JSON objects from any sender are JSON. So is one array.
-3. Gateways and Python's batches share their kind of sender id, and a body of unknown form may come from anywhere. Such a
-   body may have been posted as JSON, so it is JSON, unless it has surrounding white space, which a gateway strips.
-4. A written body is JSON only if it is one scalar as `json.dumps` writes it, and no integer that a browser would round.
-5. A live sender's clock may be wrong, and its message may have waited in an outbox. So only an imported message is shown with
-   its send time, and never with a time after its import.
+- A body has no type. It is text unless it parses as a list of JSON values without its brackets, which is how a gateway stores
+  JSON. What an import has marked as text is always text.
+- JSON objects from any sender are JSON. So is one array.
+- Gateways and Python's batches share their kind of sender id, and a body of unknown form may come from anywhere. Such a body
+  may have been posted as JSON, so it is JSON, unless it has surrounding white space, which a gateway strips.
+- A written body is JSON only if it is one scalar as `json.dumps` writes it, and no integer that a browser would round.
+- A live sender's clock may be wrong, and its message may have waited in an outbox. So only an imported message is shown with
+  its send time, and never with a time after its import.
 """
 
 import json
@@ -110,7 +110,7 @@ def values_of(text: str, form: BodyForm) -> list[Any] | None:
 
 
 def are_structures(values: list[Any]) -> bool:
-    """Return whether these values fall under rule 2."""
+    """Return whether these values are JSON objects or one array, which are JSON from any sender."""
     return type(values[0]) in (dict, list) if len(values) == 1 else all(type(value) is dict for value in values)
 
 
@@ -137,7 +137,7 @@ def original_times_us(
 
 
 def original_time_us(sender_id: str, sent_at_us: int, stored_at_us: int, packed_headers: bytes = b"") -> int:
-    """Return when a message was originally sent, as far as that can be trusted (rule 5)."""
+    """Return when a message was originally sent, as far as that can be trusted."""
     if sender_id.endswith(SHARED_ID):
         is_imported = has_import_mark(packed_headers) or stored_at_us - sent_at_us > WRITE_DELAY_US_MAX
     else:

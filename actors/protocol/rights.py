@@ -1,17 +1,17 @@
 """Authorization and rate limits for tokens with restricted rights. Pure.
 
-The system's own token may do everything. Any other token names a *principal* and carries `Rights`. Rules:
+The system's own token may do everything. Any other token names a *principal* and carries `Rights`.
 
-1. Each type of message declares the `wire.Right` that it needs, and is forbidden to every principal if it declares none.
-2. Patterns are shell globs (`room-*`). A principal can never write or trim `$trilogue/` sessions. ``stored_kinds`` says who
-   may read each kind. Patterns do not apply to a user's read positions: any token that may send under the
-   user's name can access them. The right to trim is also needed to close or delete a session, and to edit another sender's
-   message. ``restricted_calls`` has further rules for the sessions of durable actors.
-3. A request that names several sessions needs the right for all of them. Submitted runs are checked individually. If a request
-   has a pattern, that pattern matches only the sessions that the principal may read.
-4. The right to read or to write a durable actor's session allows read-only calls, and shows the principal's own calls
-   (``session.call_results``). Only the right to read shows those of others.
-5. A principal that exceeds its rates is delayed, not refused.
+- Each type of message declares the `wire.Right` that it needs, and is forbidden to every principal if it declares none.
+- Patterns are shell globs (`room-*`). A principal can never write or trim `$trilogue/` sessions. ``stored_kinds`` says who may
+  read each kind. Patterns do not apply to a user's read positions: any token that may send under the user's name can access
+  them. The right to trim is also needed to close or delete a session, and to edit another sender's message.
+  ``restricted_calls`` has further rules for the sessions of durable actors.
+- A request that names several sessions needs the right for all of them. Submitted runs are checked individually. If a request
+  has a pattern, that pattern matches only the sessions that the principal may read.
+- The right to read or to write a durable actor's session allows read-only calls, and shows the principal's own calls
+  (``session.call_results``). Only the right to read shows those of others.
+- A principal that exceeds its rates is delayed, not refused.
 """
 
 from collections.abc import Callable, Iterable, Sequence

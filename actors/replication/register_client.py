@@ -1,19 +1,22 @@
 """Reads and updates the register over a process's existing store connections.
 
-It executes the effects of ``protocol.register.proposal``, and discovers, creates and changes the voter set (`VoterSet`). Rules:
+It executes the effects of ``protocol.register.proposal``, and discovers, creates and changes the voter set (`VoterSet`).
 
-1. Each round of a proposal is sent to all acceptors (voting stores) at once. The proposal continues as soon as a majority has
-   responded, and never waits for a disconnected acceptor.
-2. A failed round is retried after a random delay (``backoff``) until the caller's timeout. `Unavailable` then lists the missing
-   stores and warns that the change may have been applied.
-3. The voters of voter set 1 are the *founders*. That set is created only if no founder, and no other store that responds, knows
-   a voter set. It is used once all founders have it on disk. While stores are added to a system with fewer than three,
-   processes may disagree about the founders. They agree on the first, so that one must accept the set before the others get it.
-4. If an acceptor does not know its voter set yet, this client sends it the set (FOUND) and retries the request once.
-5. Changing the voter set takes four steps. First, all of the register's keys are migrated to the current set. Then the next set
-   is decided, its acceptors are notified, and the keys are migrated to it. Another process can finish an interrupted change.
-6. A majority decides each new voter set, except in a rescue (``register.votes``, rule 5). The rescue writes each key with
-   `restore`.
+- Each round of a proposal is sent to all acceptors (voting stores) at once. The proposal continues as soon as a majority has
+  responded, and never waits for a disconnected acceptor.
+- A failed round is retried after a random delay (``backoff``) until the caller's timeout. `Unavailable` then lists the missing
+  stores and warns that the change may have been applied.
+- *Founders.* The voters of voter set 1 are the *founders*. That set is created only if no founder, and no other store that
+  responds, knows a voter set. It is used once all founders have it on disk. While stores are added to a system with fewer than
+  three, processes may disagree about the founders. They agree on the first, so that one must accept the set before the others
+  get it.
+- *Unknown sets.* If an acceptor does not know its voter set yet, this client sends it the set (FOUND) and retries the request
+  once.
+- *Changes.* Changing the voter set takes four steps. First, all of the register's keys are migrated to the current set. Then
+  the next set is decided, its acceptors are notified, and the keys are migrated to it. Another process can finish an
+  interrupted change.
+- *Rescues.* A majority decides each new voter set, except in a rescue (``register.votes``). The rescue writes each key with
+  `restore`.
 """
 
 import asyncio
@@ -129,7 +132,7 @@ class RegisterClient:
         return outcome
 
     def add_founders(self, stores: Iterable[str]) -> None:
-        """Count added stores among the founders, so that one emptied store does not look like a new system (rule 3)."""
+        """Count added stores among the founders, so that one emptied store does not look like a new system (*founders*)."""
         self._founders = founders_of([*dict.fromkeys([*self._founders, *stores])])
 
     def learn(self, voter_set: VoterSet) -> None:
@@ -329,7 +332,7 @@ class RegisterClient:
         return responses
 
     async def _find_or_found(self) -> VoterSet:
-        """Try once to discover a voter set or to create voter set 1 (rule 3). Raises `Unavailable`."""
+        """Try once to discover a voter set or to create voter set 1 (*founders*). Raises `Unavailable`."""
         acceptors = await self._learn(self._everyone(), 0)
         if self._voter_sets.newest is None:
             founders = self._founders
@@ -347,7 +350,7 @@ class RegisterClient:
     # ------------------------------------------------------------------ changing the voter set
 
     async def _move(self, stores: tuple[str, ...], keys: tuple[str, ...]) -> VoterSet:
-        """Change the voter set (rule 5)."""
+        """Change the voter set (*changes*)."""
         await self._learn(self._everyone(), 0)
         present = await self._known()
         await self._move_keys(keys)
@@ -380,7 +383,7 @@ class RegisterClient:
     async def _announce(self, present: VoterSet, chosen: VoterSet) -> None:
         """Announce the voter set `chosen` to the old and new voters, until a majority of the new voters confirm it.
 
-        The remaining voters get it with their next request (rule 4).
+        The remaining voters get it with their next request (*unknown sets*).
         """
         names = list(dict.fromkeys([*chosen.acceptors, *present.acceptors]))
 

@@ -1,19 +1,19 @@
 """One partition's replicated log, as its SessionActor uses it.
 
 It performs the I/O for the pure state machine in ``protocol.replication.partition_writer``. Each *attempt* to own the partition
-has its own `PartitionWriter`. Rules:
+has its own `PartitionWriter`.
 
-1. Until a spare is ordered to `take` a partition, it only stays connected to the stores and keeps track of the voter set.
-2. If an attempt fails during the takeover, the process is a spare again. If it fails later, the process exits: a writer never
-   resumes.
-3. A writer sends each replica a heartbeat every `writer_ping_ms`, or `writer_rest_ping_ms` when idle. A store responds only to
-   report another writer or corrupt frames. The writer backfills corrupt frames from other stores. The stores that are
-   not replicas get heartbeats in turn (``timing.failure_detector``).
-4. The attempt gets a `WriterTickEvent` every `tick_ms`. While the log is idle, ticks are rarer: one comes with each heartbeat,
-   and one just before any other event. Ticks count only the time that this process ran, so a writer that was suspended or busy
-   does not blame the delay on its stores (``protocol.timing.failure_detector``).
-5. At most `reads_at_once_max` reads are in flight, so that a store's queue stays short. A long queue would make every read
-   overdue, and repeat it on every store. A store whose read was overtaken is asked last for the next `request_timeout_ms`.
+- Until a spare is ordered to `take` a partition, it only stays connected to the stores and keeps track of the voter set.
+- If an attempt fails during the takeover, the process is a spare again. If it fails later, the process exits: a writer never
+  resumes.
+- A writer sends each replica a heartbeat every `writer_ping_ms`, or `writer_rest_ping_ms` when idle. A store responds only to
+  report another writer or corrupt frames. The writer backfills corrupt frames from other stores. The stores that are not
+  replicas get heartbeats in turn (``timing.failure_detector``).
+- The attempt gets a `WriterTickEvent` every `tick_ms`. While the log is idle, ticks are rarer: one comes with each heartbeat,
+  and one just before any other event. Ticks count only the time that this process ran, so a writer that was suspended or busy
+  does not blame the delay on its stores (``protocol.timing.failure_detector``).
+- At most `reads_at_once_max` reads are in flight, so that a store's queue stays short. A long queue would make every read
+  overdue, and repeat it on every store. A store whose read was overtaken is asked last for the next `request_timeout_ms`.
 """
 
 import asyncio
@@ -113,7 +113,7 @@ class ReplicatedLog:
         self._backfilling: set[str] = set()  # stores whose corrupt frames are being backfilled
         self._resting: asyncio.Future[None] | None = None  # completing this future ends the sleep in `_rest`
         self._reads = asyncio.Semaphore(config.limits.reads_at_once_max)
-        self._slow_until_s: dict[str, float] = {}  # by store key (rule 5)
+        self._slow_until_s: dict[str, float] = {}  # by store key
         self._heartbeats = HeartbeatTargets()
         self._all_warm_until_s = 0.0
         self._awake = AwakeTime(_now_ms(), config.limits.writer_ping_ms)

@@ -1,12 +1,10 @@
-"""One process's connections to all stores. Rules:
+"""One process's connections to all stores, and its questions to several of them: the writers' addresses, and the time.
 
-1. A store is found by name and identified by its key, (UUID, incarnation). A different store may listen at an old address.
-2. A lost connection is retried at the old address immediately, and then every `store_find_ms`. A restarted store usually keeps
-   its address, and is up before Ray knows of it. Meanwhile, Ray is asked for the store's address every `store_ask_ray_ms`. That
-   query can take seconds, so it runs in the background. Reconnecting must not wait for it, because the partition may have no
-   other spare store.
-
-Asks several stores for the writers' addresses or for the current time, and merges their responses.
+- A store is found by name and identified by its key, (UUID, incarnation). A different store may listen at an old address.
+- A lost connection is retried at the old address immediately, and then every `store_find_ms`. A restarted store usually keeps
+  its address, and is up before Ray knows of it. Meanwhile, Ray is asked for the store's address every `store_ask_ray_ms`. That
+  query can take seconds, so it runs in the background. Reconnecting must not wait for it, because the partition may have no
+  other spare store.
 """
 
 import asyncio

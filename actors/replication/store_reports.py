@@ -1,15 +1,17 @@
-"""Collects the stores' reports of their space for one writer (``protocol.replication.disk_space``).
+"""Collects the stores' reports of their space and of their disks' speed, for one writer.
 
-1. Each store is asked when it connects, before it is fenced. From then on it reports every change automatically.
-2. While a replica is full, all stores are asked regularly. No replica is replaced before the first such round has ended,
-   because a spare store on the same disk may not have noticed yet that it is full too.
+Reports of space (``protocol.replication.disk_space``):
 
-Collects the stores' disk reports for one writer, and tells it which stores to avoid (``protocol.replication.slow_disks``).
+- Each store is asked when it connects, before it is fenced. From then on it reports every change automatically.
+- While a replica is full, all stores are asked regularly. No replica is replaced before the first such round has ended, because
+  a spare store on the same disk may not have noticed yet that it is full too.
 
-1. Every store is asked once when it connects, so a new writer learns which stores its predecessor avoided.
-2. After that, only the replicas are asked, and only while frames are written. An idle, healthy system sends nothing.
-3. While a store is slow, suspect or stalled, it and the replicas are asked to probe their disks if they have no writes.
-4. Before a replica is reported as slow, all stores are asked, so that an equally slow store does not replace it.
+Reports of speed, which tell the writer which stores to avoid (``protocol.replication.slow_disks``):
+
+- Every store is asked once when it connects, so a new writer learns which stores its predecessor avoided.
+- After that, only the replicas are asked, and only while frames are written. An idle, healthy system sends nothing.
+- While a store is slow, suspect or stalled, it and the replicas are asked to probe their disks if they have no writes.
+- Before a replica is reported as slow, all stores are asked, so that an equally slow store does not replace it.
 """
 
 import asyncio

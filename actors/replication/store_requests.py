@@ -1,16 +1,16 @@
 """Sends a writer's requests to stores and to the register, and copies frames between stores.
 
 The requests are the effects of ``protocol.replication.partition_writer`` that expect a response. Each attempt to own the
-partition has its own `StoreRequests`. Rules:
+partition has its own `StoreRequests`.
 
-1. Each request produces one event. If the request's store is lost, that event is `StoreLostEvent`.
-2. Register requests are retried until they get a response. A timeout never counts as a rejection.
-3. A store reports its missing frames one at a time, newest first, by index and CRC (`LACKS`). The writer fetches each missing
-   frame from any store that has it, and sends it on together with the frames just before it (`FILL`). Copying is limited to
-   `copy_bytes_per_s`.
-4. While new frames are being committed, backfill pauses after each step for as long as that step took. It therefore slows down
-   under load, but never stops. Backfill does not pause while no replica has the whole log, because reads are blocked until one
-   has.
+- Each request produces one event. If the request's store is lost, that event is `StoreLostEvent`.
+- Register requests are retried until they get a response. A timeout never counts as a rejection.
+- A store reports its missing frames one at a time, newest first, by index and CRC (`LACKS`). The writer fetches each missing
+  frame from any store that has it, and sends it on together with the frames just before it (`FILL`). Copying is limited to
+  `copy_bytes_per_s`.
+- While new frames are being committed, backfill pauses after each step for as long as that step took. It therefore slows down
+  under load, but never stops. Backfill does not pause while no replica has the whole log, because reads are blocked until one
+  has.
 """
 
 import asyncio
@@ -142,7 +142,7 @@ class StoreRequests:
             self._notify(RecordWriteResultEvent(outcome.version, other))
 
     async def _register_response[Answer](self, ask: Callable[[], Awaitable[Answer]]) -> Answer | None:
-        """Retry `ask` until it gets a response (rule 2). Return None if this attempt is no longer active."""
+        """Retry `ask` until it gets a response. Return None if this attempt is no longer active."""
 
         async def once() -> Answer | None:
             return await ask() if self._is_current() else None
@@ -243,7 +243,7 @@ class StoreRequests:
         return log.committed if log is not None else 0
 
     def _yields(self, committed_before: int) -> bool:
-        """Return whether backfill should pause in favour of new frames (rule 4)."""
+        """Return whether backfill should pause in favour of new frames."""
         log = self._attempt.log
         return log is not None and log.committed > committed_before and bool(log.whole)
 

@@ -1,12 +1,10 @@
-"""An actor's diagnostic log, with one line per event. Rules:
+"""An actor's diagnostic log, with one line per event.
 
-1. An event has a time, a level, the system, the actor and a text. A writer's events also have its partition and epoch.
-2. Events are written as JSON to `DATA/logs/ACTOR.jsonl`, a file that outlives the process. They are also written as text to
-   stderr, which Ray saves and by default never prunes, until the process has written `STDERR_BYTES_MAX` there.
-3. At most `LOG_REPEATS_MAX` events of one kind are written per minute. The next event reports how many were suppressed.
-4. A failure to write the log is ignored.
-
-Bounds how many log lines of one kind are written per minute.
+- An event has a time, a level, the system, the actor and a text. A writer's events also have its partition and epoch.
+- Events are written as JSON to `DATA/logs/ACTOR.jsonl`, a file that outlives the process. They are also written as text to
+  stderr, which Ray saves and by default never prunes, until the process has written `STDERR_BYTES_MAX` there.
+- At most `LOG_REPEATS_MAX` events of one kind are written per minute. The next event reports how many were suppressed.
+- A failure to write the log is ignored.
 """
 
 import contextlib
@@ -98,7 +96,7 @@ class EventLog(RotatingFileHandler):
             os.write(2, f"{line}\n".encode())
 
     def handleError(self, record: logging.LogRecord) -> None:
-        """Ignore write errors (rule 4)."""
+        """Ignore write errors."""
 
 
 def begin_logs(data: str, system: str, actor: str) -> None:

@@ -1,10 +1,10 @@
-"""Takes our sockets away from a forked child, which would keep their ports and connections open after its parent died. Rules:
+"""Takes our sockets away from a forked child, which would keep their ports and connections open after its parent died.
 
-1. The child replaces each descriptor with `/dev/null`. That does not affect the parent, unlike closing a transport, which
-   changes the shared epoll set. The number stays taken, so the socket's object cannot close another file later.
-2. A descriptor is replaced only if it still refers to the recorded socket, so closing a socket needs no bookkeeping.
-3. An event loop reports a connection some time after it exists. The child therefore also recognizes connections by an address
-   at which we listen, or which we are dialling.
+- The child replaces each descriptor with `/dev/null`. That does not affect the parent, unlike closing a transport, which
+  changes the shared epoll set. The number stays taken, so the socket's object cannot close another file later.
+- A descriptor is replaced only if it still refers to the recorded socket, so closing a socket needs no bookkeeping.
+- An event loop reports a connection some time after it exists. The child therefore also recognizes connections by an address at
+  which we listen, or which we are dialling.
 """
 
 import _socket

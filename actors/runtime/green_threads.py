@@ -1,10 +1,10 @@
-"""Runs event loops in a program whose threads gevent has replaced with greenlets. Rules:
+"""Runs event loops in a program whose threads gevent has replaced with greenlets.
 
-1. A loop waits through gevent, so the other greenlets run meanwhile.
-2. asyncio keeps the running loop for each thread of the operating system, which all greenlets share. Ours is visible only in
-   its own greenlet. Otherwise no second loop could start, and Django would refuse every query as made from async code.
-3. Greenlets survive a fork, unlike threads. In the child, an inherited loop never runs again.
-4. Ctrl-C and `sys.exit` in a signal handler reach the main greenlet, even if they interrupt a loop.
+- A loop waits through gevent, so the other greenlets run meanwhile.
+- asyncio keeps the running loop for each thread of the operating system, which all greenlets share. Ours is visible only in its
+  own greenlet. Otherwise no second loop could start, and Django would refuse every query as made from async code.
+- Greenlets survive a fork, unlike threads. In the child, an inherited loop never runs again.
+- Ctrl-C and `sys.exit` in a signal handler reach the main greenlet, even if they interrupt a loop.
 
 Only clients run this way. Actors and workers need real threads: they block on disks and in users' code.
 """

@@ -1,10 +1,10 @@
 """Locks a directory or an SQLite file for one process, and finds the process that holds a lock.
 
-The lock is on the directory itself, because a cleanup job could delete a lock file and thereby let a second process in. Rules:
+The lock is on the directory itself, because a cleanup job could delete a lock file and thereby let a second process in.
 
-1. A renamed directory stays locked. A new directory under the old name is not locked.
-2. The lock is released when the process that took it exits. A forked child does not hold it.
-3. On a network file system a directory lock is local to the machine, so a `.lock` file in the directory is locked as well.
+- A renamed directory stays locked. A new directory under the old name is not locked.
+- The lock is released when the process that took it exits. A forked child does not hold it.
+- On a network file system a directory lock is local to the machine, so a `.lock` file in the directory is locked as well.
 """
 
 import fcntl

@@ -1,14 +1,14 @@
-"""The SessionActor's process, which is either the writer of one partition or a spare. Rules:
+"""The SessionActor's process, which is either the writer of one partition or a spare.
 
-1. The actor starts as a spare and takes one partition when ordered to (`TAKE`). Once ``replication.replicated_log`` has
-   recovered the partition's log, the partition is *open*, and its ``services`` exist. If the actor loses the partition, its
-   process exits.
-2. A client may submit messages only after the actor has sent it `OPEN`. The actor sends `WAITING` to report why the partition
-   is not open, and whether reads are still served.
-3. Until the partition is open, requests about it are refused temporarily. LISTEN, PERMITS and USES stay valid.
-4. In a division (``protocol.layout``), a child opens once it has its parent's whole log (``inheritance``). A parent stops
-   serving at the switch, and then seals its log. From then on it serves only HOLDERS, for its children, and tells clients where
-   to go.
+- The actor starts as a spare and takes one partition when ordered to (`TAKE`). Once ``replication.replicated_log`` has
+  recovered the partition's log, the partition is *open*, and its ``services`` exist. If the actor loses the partition, its
+  process exits.
+- A client may submit messages only after the actor has sent it `OPEN`. The actor sends `WAITING` to report why the partition is
+  not open, and whether reads are still served.
+- Until the partition is open, requests about it are refused temporarily. LISTEN, PERMITS and USES stay valid.
+- In a division (``protocol.layout``), a child opens once it has its parent's whole log (``inheritance``). A parent stops
+  serving at the switch, and then seals its log. From then on it serves only HOLDERS, for its children, and tells clients where
+  to go.
 """
 
 import asyncio
@@ -199,7 +199,7 @@ class SessionActor:
     # ------------------------------------------------------------------ called by the log (`LogOwner`)
 
     async def log_recovered(self, upto: int) -> None:
-        """Open the partition, or do what a division needs first or instead (rule 4)."""
+        """Open the partition, or do what a division needs first or instead."""
         log = self._log
         ending = await retry_until(math.inf, log.read_ending)
         layout, parents = self._layouts.layout_of(log.partition), self._layouts.parents
@@ -462,7 +462,7 @@ class SessionActor:
         connection.reply(request.id, [table.status(request.group, now_ms), table.waited(request.sessions, now_ms)])
 
     def _unserved(self, connection: Connection, message: wire.Message) -> None:
-        """Handle a message that needs an open partition (rules 2 and 3), or that is meant for another kind of process."""
+        """Handle a message that needs an open partition, or that is meant for another kind of process."""
         match message if self._services is None else None:
             case wire.Submit():
                 raise ProtocolError(f"partition {self._log.partition} is not open: wait for OPEN before you submit")

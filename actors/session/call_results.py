@@ -4,17 +4,15 @@ A result is either in its actor's newest commit or in the *archive*, a reserved 
 copies results to the archive before it writes a commit that omits them. A lookup reads the commit first and the archive second,
 so it cannot miss a result that is being moved.
 
-A token that may not read an actor gets only the results of its ``call_results``. Any other call has no result for it, even one
-of the back end whose idempotency key it has repeated.
+A token that may not read an actor gets only the results of its *own* calls (OWN_CALL). Any other call has no result for it,
+even one of the back end whose idempotency key it has repeated.
 
-Shows a token that may call an actor, but not read it, its *own* calls (OWN_CALL). Rules:
-
-1. A call is a token's own if a restricted caller has stored it under a name that the token may use.
-2. Only the call's message says that. So a call whose message is gone has no owner.
-3. All calls of an actor have their events in one session. The records of other calls keep only their first two fields, with
-   which a reader searches (``trilogue.commits.event_log``).
-4. Whoever may get a call's result may also ask where it stands (``format.handler_sessions``), even without the right to read
-   commits.
+- A call is a token's own if a restricted caller has stored it under a name that the token may use.
+- Only the call's message says that. So a call whose message is gone has no owner.
+- All calls of an actor have their events in one session. The records of other calls keep only their first two fields, with
+  which a reader searches (``trilogue.commits.event_log``).
+- Whoever may get a call's result may also ask where it stands (``format.handler_sessions``), even without the right to read
+  commits.
 """
 
 import asyncio

@@ -5,23 +5,21 @@
 - **Waking.** A request waits until a commit has a matching message. Other commits do not wake it, and it skips them without a
   look at the feed (``pattern_index``). Readers of changes have their own index, so that edits and removals wake only them.
 - **The lease.** A newer writer may have removed messages that are still in this writer's feed. The feed is therefore served
-  only while this writer holds the cache lease (``message_cache``), or right after the stores have confirmed its
-  epoch.
+  only while this writer holds the cache lease (``message_cache``), or right after the stores have confirmed its epoch.
 - **Restricted tokens.** A restricted token gets only the sessions that it may read, and is charged for the time that its pages
   take to build.
-- **Marks.** A request may carry the reader's mark, and is refused if the log does not have it (``followers``). Readers that use
-  the stores get their marks with MARK.
+- **Marks.** A request may carry the reader's mark, and is refused if the log does not have it (``protocol.format.marks``).
+  Readers that use the stores get their marks with MARK.
 - **Turns.** One commit may wake thousands of requests. They take turns, and pause for acks after each `TURN_S` of work.
   Requests with costly patterns have their own queue, which gets only a principal's share of the time, because a gateway's
   connection is not charged for its members.
 
-Gives out and checks the marks of one partition's log (``protocol.format.marks``). Rules:
+Marks are checked like this:
 
-1. The stores know the CRC of every frame. Recent marks are cached, so a reader that keeps up causes no request to a store.
-2. A mark that the log does not have is refused.
-3. A frame beyond the end of the log may come from a newer writer, so it is refused only after the stores have confirmed this
-   writer's epoch.
-4. If a frame's CRC is not known on both sides, or was that of a parent whose copy is now in a span, its epoch decides.
+- The stores know the CRC of every frame. Recent marks are cached, so a reader that keeps up causes no request to a store.
+- A frame beyond the end of the log may come from a newer writer, so it is refused only after the stores have confirmed this
+  writer's epoch.
+- If a frame's CRC is not known on both sides, or was that of a parent whose copy is now in a span, its epoch decides.
 """
 
 import asyncio
@@ -104,7 +102,7 @@ class LogMarks:
         return mark.header_crc in crcs or (0 in crcs and not mark.predates(epoch))
 
     async def check_reached(self, frame: int) -> None:
-        """Raise `InvalidRange` if the log ends before this frame (rule 3)."""
+        """Raise `InvalidRange` if the log ends before this frame."""
         if frame > self._log.committed:
             await self._log.confirm_epoch()
             raise InvalidRange(f"the cursor is ahead of partition {self._number}, {_ADVICE}")

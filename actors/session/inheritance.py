@@ -1,12 +1,13 @@
-"""Fills a child's log from its parent's, and verifies the result (``protocol.layout``). Rules:
+"""Fills a child's log from its parent's, and verifies the result (``protocol.layout``).
 
-1. The child's own writer does the work, so the copy is replicated like any frame, and a successor continues where the log ends.
-2. Only committed frames are copied. The parent's writer says how many there are, and a store that has them all returns them.
-3. While the parent takes messages and the child gains on it, the child rests between two pages, so that acks come first.
-4. The child is *verified* if the stores' indexes show the same last seq in both logs for each of its sessions. That is checked
-   once it has caught up, and again when it has the whole log. The parent's log is dropped only after the second check.
-5. The child writes a frame for each one in a parent's span. Its stores merge them again later.
-6. The parent may fold while it is copied. So the first check skips a session whose messages up to that frame are all trimmed.
+- The child's own writer does the work, so the copy is replicated like any frame, and a successor continues where the log ends.
+- Only committed frames are copied. The parent's writer says how many there are, and a store that has them all returns them.
+- While the parent takes messages and the child gains on it, the child rests between two pages, so that acks come first.
+- *Verifying.* The child is *verified* if the stores' indexes show the same last seq in both logs for each of its sessions. That
+  is checked once it has caught up, and again when it has the whole log. The parent's log is dropped only after the second
+  check.
+- The child writes a frame for each one in a parent's span. Its stores merge them again later.
+- The parent may fold while it is copied. So the first check skips a session whose messages up to that frame are all trimmed.
 """
 
 import asyncio
@@ -109,7 +110,7 @@ class Inheritance:
         await self._until(lambda: log.is_idle)
 
     async def verify(self, *, has_copied: bool) -> None:
-        """Do the second check of rule 4. `has_copied` is false if an earlier writer has completed the log."""
+        """Verify the whole log, which is the second check. `has_copied` is false if an earlier writer has completed it."""
         try:
             if not has_copied:
                 await self._note_own_names()
@@ -146,7 +147,7 @@ class Inheritance:
         return False
 
     def _inherited(self, frame: bytes, indexes: range, header: Header) -> Iterator[tuple[bytes, int]]:
-        """Yield the payload and the record count of each of the child's frames that come from this frame (rule 5)."""
+        """Yield the payload and the record count of each of the child's frames that come from this frame."""
         if not header.is_span or (span := span_of(frame)) is None:
             yield self._filter.inherit(frame)
             return
@@ -197,7 +198,7 @@ class Inheritance:
         return True
 
     async def _is_folded(self, session: str, seq: int, ask_parent: Callable[[wire.LogRead[Any]], Awaitable[Any]]) -> bool:
-        """Return whether this is the first check, and the parent has trimmed the session beyond this seq (rule 6)."""
+        """Return whether this is the first check, and the parent has trimmed the session beyond this seq."""
         if self._is_whole:
             return False
         [[first_available]] = await ask_parent(wire.Facts([session], [wire.Fact.FIRST]))

@@ -1,22 +1,21 @@
-"""Loads the state of uncached sessions from the stores. After a takeover, it also loads the timestamp of the log's last record.
-Rules:
+"""Loads from the stores the state of uncached sessions, pages of history, and after a takeover the time of the log's last
+record.
 
-1. Only a store with the whole log is queried (`ReplicatedLog.ask`). A query names a frame, and the response reflects the log up
-   to that frame.
-2. If a store's index has frames that this writer has not committed, another writer has taken over, and this process exits.
-3. The query for the last record's time is retried until a store responds. A session lookup fails if no store responds for a
-   second. Its waiting submissions then get a temporary refusal, so that they do not accumulate. Stores whose indexes lag get
-   `BEHIND_WAIT_S` instead. A refused submission would need newer frames when it returns, and under overload it would never
-   catch up with them.
-4. Sessions are queried in name order. That halves the time that a store needs to look up thousands of sessions among a million.
-5. Results are applied in request order, so that acks stay in order. A client would resend a message whose ack is overtaken by
-   later acks.
-6. While lookups keep finding that sessions are new, the names of existing sessions are loaded into a Bloom filter in the
-   background. Later new sessions then need no lookup (``sequencing.uncached_filters``).
-7. Small lookups that are ordered in one iteration of the event loop are joined, unless they ask about the same session.
-8. The original of each requested key is read too, so that a repeat's headers can be compared with it.
-
-Reads pages of history from a store.
+- Only a store with the whole log is queried (`ReplicatedLog.ask`). A query names a frame, and the response reflects the log up
+  to that frame.
+- If a store's index has frames that this writer has not committed, another writer has taken over, and this process exits.
+- *Patience.* The query for the last record's time is retried until a store responds. A session lookup fails if no store
+  responds for a second. Its waiting submissions then get a temporary refusal, so that they do not accumulate. Stores whose
+  indexes lag get `BEHIND_WAIT_S` instead. A refused submission would need newer frames when it returns, and under overload it
+  would never catch up with them.
+- Sessions are queried in name order. That halves the time that a store needs to look up thousands of sessions among a million.
+- Results are applied in request order, so that acks stay in order. A client would resend a message whose ack is overtaken by
+  later acks.
+- While lookups keep finding that sessions are new, the names of existing sessions are loaded into a Bloom filter in the
+  background. Later new sessions then need no lookup (``sequencing.uncached_filters``).
+- *Joining.* Small lookups that are ordered in one iteration of the event loop are joined, unless they ask about the same
+  session.
+- The original of each requested key is read too, so that a repeat's headers can be compared with it.
 
 The short pages that are wanted in one iteration of the event loop share a request, because a request costs both processes much
 more than such a page. A store answers as many as fit, and the others are requested again. If a shared request fails, each page
@@ -132,7 +131,7 @@ class _Joined:
     asked: list[SessionStateQuery]
 
     def join(self, order: LookupEffect) -> bool:
-        """Add a later lookup, or return False if rule 7 does not allow that."""
+        """Add a later lookup, or return False if it cannot be joined (*joining*)."""
         if len(self.asked) + len(order.asked) > JOINED_SESSIONS_MAX:
             return False
         if not {one.session for one in order.asked}.isdisjoint([one.session for one in self.asked]):
@@ -223,7 +222,7 @@ class Lookups:
             await asyncio.gather(*(read(*one) for one in used[at : at + HEADER_READS_MAX]))
 
     async def _ask_until_indexed(self, upto: int, asked: list[SessionStateQuery]) -> _States:
-        """Repeat a request for as long as rule 3 allows. Raises `Unavailable` after that."""
+        """Repeat a request until its *patience* ends. Raises `Unavailable` after that."""
         clock = asyncio.get_running_loop().time
         began = clock()
         while True:

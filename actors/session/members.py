@@ -1,23 +1,22 @@
-"""Serves what a partition knows of its members: their rooms (``members``), and their presence (``delivery.presence``).
+"""Serves what a partition knows of its members: their rooms, their presence (``delivery.presence``), and their grants.
 
 A member's grants and its positions are in different partitions. Its presence is with its positions, because that session also
 stores when it was last seen. So a client first asks all partitions for names (MEMBERS), and then for each name's standing.
 
-Turns a partition's grants or read positions, which are stored by member, into an index by room.
+Grants and read positions are stored by member, so a search needs an index by room. That index is only in memory, so restores,
+moves, divisions and erasures need no care. The first search reads the sessions of all the partition's members. From then on,
+each commit updates the index. Beyond `grants_kept_max` entries, only those of the last searched room are kept, so each search
+for another one reads all sessions again.
 
-The index is only in memory, so restores, moves, divisions and erasures need no care. The first search reads the sessions of all
-the partition's members. From then on, each commit updates the index. Beyond `grants_kept_max` entries, only those of the last
-searched room are kept, so each search for another one reads all sessions again.
+GRANTS keeps the grants in gateways current (``protocol.format.grants``):
 
-Serves GRANTS, which keeps the grants in gateways current, and END_GRANTS (``protocol.format.grants``). Rules:
-
-1. A response covers every change that was acked before the request ended its wait, even by another writer: the SessionActor
-   first confirms that it has no successor.
-2. A *position* names this writer, and counts the changes that it has committed. The response lists the sessions that have
-   changed since the request's position. So its cost does not depend on the number of members.
-3. For another writer's position, or one more than `CHANGES_KEPT_MAX` behind, the list is None: anything may have changed.
-4. END_GRANTS revokes a session's grants. It then waits until each gateway has applied all changes so far, or has stopped
-   trusting its cache. So the session's next messages reach no former member. After a takeover, any gateway may have a cache.
+- A response covers every change that was acked before the request ended its wait, even by another writer: the SessionActor
+  first confirms that it has no successor.
+- A *position* names this writer, and counts the changes that it has committed. The response lists the sessions that have
+  changed since the request's position. So its cost does not depend on the number of members.
+- For another writer's position, or one more than `CHANGES_KEPT_MAX` behind, the list is None: anything may have changed.
+- END_GRANTS revokes a session's grants. It then waits until each gateway has applied all changes so far, or has stopped
+  trusting its cache. So the session's next messages reach no former member. After a takeover, any gateway may have a cache.
 """
 
 import asyncio

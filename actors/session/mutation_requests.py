@@ -1,10 +1,8 @@
-"""Serves mutations (RELAY) and placements (PLACE).
+"""Serves mutations (RELAY), placements (PLACE), and the state and the copies of a move.
 
-``protocol.sequencing.mutations`` and ``placements`` have the pure rules; this module adds checks that read a store.
-
-Serves the requests of a move: its state (``protocol.format.move_states``), and its copies (``protocol.sequencing.copies``).
-
-A partition closes before it logs that, and opens only afterwards. So no write follows the record that closes it.
+``protocol.sequencing`` has the pure rules, and this module adds the checks that read a store. In a move
+(``protocol.format.move_states``), a partition closes before it logs that, and opens only afterwards. So no write follows the
+record that closes it.
 """
 
 import asyncio

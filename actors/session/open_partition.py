@@ -1,24 +1,24 @@
-"""The state of a partition whose log this SessionActor has recovered, and the operations that its services share. Rules:
+"""The state of a partition whose log this SessionActor has recovered, and the operations that its services share.
 
-1. A store reads only the frames that this writer knows to be committed.
-2. At most `loads_at_once_max` requests wait for uncached sessions at once. Further requests for uncached sessions are queued.
-   Requests for a single session have a larger bound of their own, so that many share one lookup.
-3. A record that removes messages waits until the previous writer can no longer serve them from its cache (rule 5 of
-   ``message_cache``).
+- A store reads only the frames that this writer knows to be committed.
+- At most `loads_at_once_max` requests wait for uncached sessions at once. Further requests for uncached sessions are queued.
+  Requests for a single session have a larger bound of their own, so that many share one lookup.
+- A record that removes messages waits until the previous writer can no longer serve them from its cache (the *lease* of
+  ``message_cache``).
 
-Decides when the sequencer's waiting records become a frame, and when clients must wait. Rules:
+`FrameCutter` decides when the sequencer's waiting records become a frame, and when clients must wait:
 
-1. If no frame is in flight, new records are sent in a frame immediately. While a frame is in flight, new records accumulate
-   until the next commit, or until they fill a frame. Frame size therefore adapts to the load without a timer. While syncs
-   are slow, they accumulate only until the pace allows the next frame (``protocol.timing.slow_syncs``).
-2. Submissions queue while they wait for a frame or for a session lookup. If the queue exceeds `waiting_bytes_max`, the actor
-   stops reading from clients until the queue has shrunk to half that limit.
-3. While a backup holds the partition (``backup_holds``), no frame is sent. The backup's connection is still read.
-4. The queue and the frames in flight each stay within the replicas' window (``protocol.replication.disk_space``). If a
-   replica becomes full while the queue is much longer, the process exits, because the queue would use up the reserve. Its
-   records are not acked, so their clients submit them to the next writer, which refuses them until there is room.
+- If no frame is in flight, new records are sent in a frame immediately. While a frame is in flight, new records accumulate
+  until the next commit, or until they fill a frame. Frame size therefore adapts to the load without a timer. While syncs are
+  slow, they accumulate only until the pace allows the next frame (``protocol.timing.slow_syncs``).
+- Submissions queue while they wait for a frame or for a session lookup. If the queue exceeds `waiting_bytes_max`, the actor
+  stops reading from clients until the queue has shrunk to half that limit.
+- While a backup holds the partition (``backup_holds``), no frame is sent. The backup's connection is still read.
+- The queue and the frames in flight each stay within the replicas' window (``protocol.replication.disk_space``). If a replica
+  becomes full while the queue is much longer, the process exits, because the queue would use up the reserve. Its records are
+  not acked, so their clients submit them to the next writer, which refuses them until there is room.
 
-The clock of a SessionActor: log time, which follows the stores' clocks (``protocol.timing.log_clock``).
+The partition's clock is log time, which follows the stores' clocks (``protocol.timing.log_clock``).
 """
 
 import asyncio
@@ -71,7 +71,7 @@ class FrameCutter:
     """Moves one partition's records from its sequencer to its log."""
 
     def __init__(self, sequencer: Sequencer, log: ReplicatedLog, server: Server, limits: Limits) -> None:
-        self.is_paused = False  # whether the server's connections are not being read (rule 2)
+        self.is_paused = False  # whether the server's connections are not being read
         self.has_grown = asyncio.Event()  # set after every `GROWTH_BYTES` of frames
         self.log_bytes = 0  # the size of all payloads so far
         self._grown_at_bytes = 0
@@ -107,7 +107,7 @@ class FrameCutter:
             self.schedule_cut()
 
     def hold(self, backup: Connection) -> None:
-        """Send no frame until `release` (rule 3)."""
+        """Send no frame until `release`."""
         self._held_by.add(backup)
         backup.resume_reading()
 
@@ -125,7 +125,7 @@ class FrameCutter:
         return False
 
     def _may_cut_while_full(self) -> bool:
-        """Apply rule 4. Return False while the queue must wait for a store that may replace the full one."""
+        """Keep within the window. Return False while the queue must wait for a store that may replace the full one."""
         space = self._log.space
         queued_bytes = self._sequencer.queue.waiting_bytes + self._sequencer.parked_bytes
         if self._has_checked_queue or queued_bytes <= BACKLOG_WINDOWS * space.window_bytes + self._limits.body_bytes_max:
@@ -136,7 +136,7 @@ class FrameCutter:
         return self._has_checked_queue
 
     def _cut_now(self) -> None:
-        """Propose the frames that are due (rule 1), and pause or resume reading from clients (rule 2)."""
+        """Propose the frames that are due, and pause or resume reading from clients."""
         self._cut_is_due = False
         sequencer = self._sequencer
         log = self._log
@@ -290,7 +290,7 @@ class OpenPartition:
         self._loop = asyncio.get_running_loop()
         self._loading = asyncio.Semaphore(limits.loads_at_once_max)
         self._loading_one = asyncio.Semaphore(min(SINGLE_LOADS_MAX, limits.subscribe_sessions_max))
-        self._lease_ends_s = self._loop.time() + LEASE_WAIT_S if end.last_us else 0.0  # in event loop time (rule 3)
+        self._lease_ends_s = self._loop.time() + LEASE_WAIT_S if end.last_us else 0.0  # in event loop time
         self._movers = movers
         self.setbacks = Setbacks.of(config.setbacks)
         self.set_move(end.move)
@@ -353,7 +353,7 @@ class OpenPartition:
         return self._lease_ends_s - self._loop.time()
 
     async def outlast_lease(self) -> None:
-        """Wait until messages may be removed (rule 3)."""
+        """Wait until messages may be removed."""
         if (wait_s := self.lease_left_s()) > 0:
             await asyncio.sleep(wait_s)
 

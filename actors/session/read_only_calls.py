@@ -1,12 +1,12 @@
-"""Relays calls of read-only methods to the worker that owns the actor's share. Nothing is written to the log. Rules:
+"""Relays calls of read-only methods to the worker that owns the actor's share. Nothing is written to the log.
 
-1. After a call arrives, the stores confirm that this SessionActor is still the writer. The SessionActor then reads the number
-   of the durable actor's newest commit. The worker uses that commit or a later one. A read-only call therefore sees the effects
-   of all calls that had returned before it began.
-2. Calls that arrive during such a confirmation wait, and share the next confirmation.
-3. If the worker is lost or gives up the share, its calls are refused temporarily, and their clients retry.
-4. The worker learns who calls. For a token with rights, the SessionActor determines that, whatever the request claims.
-5. If a caller withdraws a relayed call or disconnects, the call is withdrawn from its worker, which then does not begin it.
+- After a call arrives, the stores confirm that this SessionActor is still the writer. The SessionActor then reads the number of
+  the durable actor's newest commit. The worker uses that commit or a later one. A read-only call therefore sees the effects of
+  all calls that had returned before it began.
+- Calls that arrive during such a confirmation wait, and share the next confirmation.
+- If the worker is lost or gives up the share, its calls are refused temporarily, and their clients retry.
+- The worker learns who calls. For a token with rights, the SessionActor determines that, whatever the request claims.
+- If a caller withdraws a relayed call or disconnects, the call is withdrawn from its worker, which then does not begin it.
 """
 
 from itertools import count
@@ -99,7 +99,7 @@ class ReadOnlyCalls:
             self._ticket_of.pop((query.caller, query.request), None)
 
     def review(self) -> None:
-        """Refuse the calls whose worker no longer owns the share (rule 3), and drop those whose caller is gone."""
+        """Refuse the calls whose worker no longer owns the share, and drop those whose caller is gone."""
         for ticket, (worker, query) in [*self._relayed.items()]:
             if query.caller.closed or worker is not self._worker_of(query):
                 self._withdraw(ticket)

@@ -1,4 +1,4 @@
-"""Serves clients' requests about sessions: HISTORY, NEWEST, HEADS, EXTENTS, HOLDERS and TRIM.
+"""Serves clients' requests about sessions: HISTORY, NEWEST, HEADS, EXTENTS, HOLDERS, TRIM, LIST and SEEK.
 
 Only committed messages are returned, either immediately from the cache (``protocol.sequencing.message_cache``) or from a store.
 If a page's first message was trimmed, the response gives the session's first available seq. NEWEST instead returns the messages
@@ -7,16 +7,14 @@ that remain. A bulk reader queries the stores directly (`HOLDERS`), so that it d
 Bulk work can leave the stores' indexes seconds behind. Meanwhile, a light user's messages are cached from when they are sent,
 so that reading them back does not wait for an index.
 
-Serves LIST (list sessions) and SEEK (find the seq at a given time) by asking a store.
+LIST and SEEK ask a store, whose response covers the frames that are committed when the request arrives:
 
-The response covers the frames that are committed when the request arrives. Rules:
-
-1. For a restricted token, the store lists only the sessions that the token may read, whatever the request says.
-2. A store scans session names one page at a time, and a page may end at a name that the client must not see. The SessionActor
-   keeps that name, and gives the client a random *ticket* with which to resume the scan. A ticket works once. If a ticket is
-   unknown, for example after a takeover, the scan resumes after the last session that the client received. This is slower, but
-   gives the same result.
-3. If a scan ends with a ticket, its duration is charged to the principal's rate limit.
+- For a restricted token, the store lists only the sessions that the token may read, whatever the request says.
+- A store scans session names one page at a time, and a page may end at a name that the client must not see. The SessionActor
+  keeps that name, and gives the client a random *ticket* with which to resume the scan. A ticket works once. If a ticket is
+  unknown, for example after a takeover, the scan resumes after the last session that the client received. This is slower, but
+  gives the same result.
+- If a scan ends with a ticket, its duration is charged to the principal's rate limit.
 """
 
 import asyncio

@@ -1,29 +1,27 @@
 """Deletes old messages as the `--keep` rules direct. Where no rule matches, `--keep-for` and `--keep-bytes` apply.
 
-Rules:
+- The writer asks a store for the newest frame that is beyond the retention limits. It logs that frame's index as a low
+  watermark (`Expiry`). Like a manual trim, the watermark takes effect when committed and never decreases. Stores reclaim the
+  space later (``store.compactor``).
+- Age is measured in log time (``protocol.timing.log_clock``), so a wrong clock cannot expire a recent message.
+- Retention never removes data that handlers still need from internal sessions. The results of calls are kept for at least
+  `key_honoured_ms` (`expiry_rules`).
+- Each retention rule has its own watermark, and one `Expiry` record holds them all. The record is logged only if a watermark
+  has advanced, so an idle partition stops logging records (``store.searches``). If the retention settings change while the
+  watermarks are being computed, those watermarks are discarded.
+- A *round* applies the settings to the frames that were committed when it began. If no store can respond, the round is soon
+  repeated for the same frames. A store whose index lags behind a growing log therefore still gets there.
+- Retention is *behind* by the time since the last finished round began, less the interval between rounds.
 
-1. The writer asks a store for the newest frame that is beyond the retention limits. It logs that frame's index as a low
-   watermark (`Expiry`). Like a manual trim, the watermark takes effect when committed and never decreases. Stores reclaim the
-   space later (``store.compactor``).
-2. Age is measured in log time (``protocol.timing.log_clock``), so a wrong clock cannot expire a recent message.
-3. Retention never removes data that handlers still need from internal sessions. The results of calls are kept for at least
-   `key_honoured_ms` (`expiry_rules`).
-4. Each retention rule has its own watermark, and one `Expiry` record holds them all. The record is logged only if a watermark
-   has advanced, so an idle partition stops logging records (``store.searches``). If the retention settings change while
-   the watermarks are being computed, those watermarks are discarded.
-5. A *round* applies the settings to the frames that were committed when it began. If no store can respond, the round is soon
-   repeated for the same frames. A store whose index lags behind a growing log therefore still gets there.
-6. Retention is *behind* by the time since the last finished round began, less the interval between rounds.
+The writer also logs folds, so that the stores can remove what remains of deleted messages (``protocol.format.folds``):
 
-Logs folds, so that the stores can remove what remains of deleted messages (``protocol.format.folds``). Rules:
-
-1. In a *sweep*, a store examines all sessions that may have deleted messages, and the writer logs the folds that it returns.
-2. The writer asks again only when those are committed. So each fold continues the session's previous one.
-3. Sweeps take at most 1 / `REST_FACTOR` of the time, apart from the pages that have yielded folds. A log that grows fast is
-   swept without that rest (`hasten`).
-4. Nothing is folded while the disks are full, because folds would use the reserve.
-5. An unchanged log is swept at intervals that double, up to `IDLE_ROUNDS_MAX` rounds. A store finds a deletion only after it
-   has flushed its index and closed a segment, and keys expire.
+- In a *sweep*, a store examines all sessions that may have deleted messages, and the writer logs the folds that it returns.
+- The writer asks again only when those are committed. So each fold continues the session's previous one.
+- Sweeps take at most 1 / `REST_FACTOR` of the time, apart from the pages that have yielded folds. A log that grows fast is
+  swept without that rest (`hasten`).
+- Nothing is folded while the disks are full, because folds would use the reserve.
+- An unchanged log is swept at intervals that double, up to `IDLE_ROUNDS_MAX` rounds. A store finds a deletion only after it has
+  flushed its index and closed a segment, and keys expire.
 """
 
 import asyncio

@@ -2,13 +2,9 @@
 
 While a replica is full (``protocol.replication.disk_space``), or a move has closed the partition, all are refused temporarily.
 
-Reads the originals of retried messages from a store, so that the sequencer can respond to the retries.
-
-A connection has one read in flight. Its other retries wait, and share the next read. A failed read refuses only its first
-retry, and the next read is for one retry, so an unreadable message blocks no other write. The retries of a closed connection
-fail without a read.
-
-Shows senders that a busy SessionActor is alive.
+The sequencer answers a retry once its original has been read from a store. A connection has one such read in flight. Its other
+retries wait, and share the next read. A failed read refuses only its first retry, and the next read is for one retry, so an
+unreadable message blocks no other write. The retries of a closed connection fail without a read.
 
 A client's ping waits behind its submissions. If it timed out, the client would reconnect and submit them all again, and each
 would need a read from a store. So while a sender's messages must wait to be read, it regularly gets an ack without runs.

@@ -1,11 +1,11 @@
-"""Slows a partition's heavy senders while a replica's background work is behind (``store.pacing``). Rules:
+"""Slows a partition's heavy senders while a replica's background work is behind (``store.pacing``).
 
-1. The replicas are asked only when the log has grown (`FrameCutter.has_grown`), so a lightly used system sends nothing.
-2. A connection that exceeds the limit (``protocol.replication.sender_limit``) is not read for a moment. Frames are not delayed,
-   so no store looks slow, and the records that free space still pass.
-3. A worker is not slowed, because it also serves light users, and its load follows that of other clients.
-4. While the log grows and the cache of sessions overflows, no replica defers its indexing. Each of that many sessions needs its
-   own rows on disk, so deferring would accept a load that the stores cannot sustain, and halve the rate later.
+- The replicas are asked only when the log has grown (`FrameCutter.has_grown`), so a lightly used system sends nothing.
+- A connection that exceeds the limit (``protocol.replication.sender_limit``) is not read for a moment. Frames are not delayed,
+  so no store looks slow, and the records that free space still pass.
+- A worker is not slowed, because it also serves light users, and its load follows that of other clients.
+- While the log grows and the cache of sessions overflows, no replica defers its indexing. Each of that many sessions needs its
+  own rows on disk, so deferring would accept a load that the stores cannot sustain, and halve the rate later.
 """
 
 import asyncio

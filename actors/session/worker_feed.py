@@ -1,7 +1,4 @@
-"""Serves handler workers' FEED, DISMISS and BLOCKED requests, as ``protocol.delivery.feeds`` directs.
-
-Serves CONTEST and BEGUN, as ``protocol.delivery.contests`` directs.
-"""
+"""Serves workers' FEED, DISMISS and BLOCKED (``protocol.delivery.feeds``), and CONTEST and BEGUN (``delivery.contests``)."""
 
 from collections.abc import Callable, Iterable
 

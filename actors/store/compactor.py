@@ -17,7 +17,7 @@
 - *Released logs.* The frames of a released log are removed in the same way, but only those before the release, because the
   store may have become a replica again.
 - *Folds.* The records that a fold covers are counted from their index entries. Those entries are deleted once the counts are
-  saved. Compaction then removes the records (``compactor``), and merges the emptied frames into spans.
+  saved. Compaction then removes the records, and merges the emptied frames into spans.
 - *Full stores.* While the store is full, a much smaller gain is worthwhile, and the last segment is closed for it if necessary.
   A compaction that has run out of space is repeated after `NO_SPACE_RETRY_S`.
 - *Deferral.* A busy store defers a compaction that is merely worthwhile until it has written half a segment, or for
@@ -27,7 +27,7 @@
   segments too. A frame that was never committed then loses all its bodies. A second copy of a committed frame is remembered,
   and erased with the first. It keeps its other bodies, because a replay may fall back on it after damage.
 
-Decides which records of one log a compaction removes because later records restate them (``protocol.format.folds``).
+Compaction removes the records that later ones restate (``protocol.format.folds``):
 
 - Only folds in the on-disk index count, and only frames before its last one change. So the index still matches the journal
   after a restart.

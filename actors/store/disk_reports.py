@@ -1,6 +1,6 @@
-"""Maintains a store's reserve, and tells the writers how much space is left (``protocol.replication.disk_space``).
+"""What a store tells the writers about its disk: how much space is left, and how fast it is.
 
-Takes the samples by which writers judge this store's disk (``protocol.replication.slow_disks``).
+The store keeps a reserve (``protocol.replication.disk_space``), and takes samples (``protocol.replication.slow_disks``).
 
 A sample is taken only when a writer asks, and comes from counters that the store keeps anyway. A store without writes can be
 asked to *probe* its disk, which means syncing a temporary file.

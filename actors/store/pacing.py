@@ -2,7 +2,7 @@
 
 Pure: time is passed in. A partition's index is *warm* if the partition's next writer would query this store first.
 
-- *Urgent work.* While a request is waiting for an index, or a backlog keeps growing (``pacing``), the store does not pause.
+- *Urgent work.* While a request is waiting for an index, or a backlog keeps growing, the store does not pause.
 - *Writing.* While the store is writing, background work gets a quarter of the time, because it competes with appends.
 - *Lagging warm indexes.* Once the warm indexes have lagged for `BEHIND_S`, background work gets half of the time. If the
   indexing backlog still grows, the store stops pausing until the backlog has shrunk again. A takeover waits for the index, so
@@ -13,10 +13,8 @@ Pure: time is passed in. A partition's index is *warm* if the partition's next w
 - *Bursts.* After a burst of writes, a store still counts as writing for as long as the burst has lasted, from `QUIET_S_MIN` up
   to `QUIET_S_MAX`. The readers of that data come next, and need about as long.
 
-Decides whether a store's background work keeps up with its writes. Pure: the time and the counts are passed in.
-
-A store that is *pressed* stops pausing its background work (``pacing``). If it gets *behind* anyway, the writers slow their
-heavy senders (``protocol.replication.sender_limit``).
+A store whose background work does not keep up with its writes is *pressed*, and stops pausing. If it gets *behind* anyway, the
+writers slow their heavy senders (``protocol.replication.sender_limit``).
 
 - Only the growth of a backlog counts, not its size. So a rebuilt index or a large deletion slows nobody while it shrinks.
 - Work that cannot proceed, as on a full disk, is no backlog.

@@ -1,13 +1,12 @@
-"""Serves CATCH_UP, which tells a new subscription's SessionActor what many sessions have after their given seqs.
+"""Three searches of a store's reader thread: for new subscriptions, for exports and for retention.
 
-It returns a session's messages only if they are few, and are whole records that no trim or edit has changed. For any other
-session, the last seq tells the SessionActor to read ordinary pages, which apply the trims and edits.
+CATCH_UP tells a new subscription's SessionActor what many sessions have after their given seqs. It returns a session's messages
+only if they are few, and are whole records that no trim or edit has changed. For any other session, the last seq tells the
+SessionActor to read ordinary pages, which apply the trims and edits.
 
-Finds the sessions that a range of frames has changed, so that an export need not look at the others.
+An export asks which sessions a range of frames has changed, so that it need not look at the others.
 
-Finds a partition's newest frame that exceeds the retention limit for age or size. ``session.retention`` uses the result.
-
-The search runs in the reader thread.
+``session.retention`` asks for a partition's newest frame that exceeds the limit for age or size:
 
 - A search always finishes. Its work is bounded by counts and not by time, so a slow machine gets the same result.
 - The result does not advance over a few frames that hold only retention's own records. Otherwise an idle partition would log

@@ -1,4 +1,4 @@
-"""Notices that a client does bulk work, and makes it yield while light users share the system.
+"""Keeps a client from crowding out others, by its bulk work or by reads that nobody awaits any more.
 
 A client does bulk work while its outbox holds `BULK_BYTES`, or while it reads pages of that size, for longer than
 `FIRST_LOOK_S`. It then declares that to every partition at intervals, and learns whether any has a light user
@@ -8,8 +8,6 @@ A client does bulk work while its outbox holds `BULK_BYTES`, or while it reads p
 Heavy clients that start together count as light users until they have declared their work. So the limit ends as soon as each
 partition that reported a light user reports none. A partition without a light user notifies an open link when one appears, so
 that declaration only needs renewing, every `RENEW_S`. With many partitions, more frequent ones would outnumber the submissions.
-
-Keeps a link from queueing reads behind those that nobody awaits any more.
 
 A SessionActor serves a read even if its caller has timed out or disconnected. Callers that then try again would lengthen its
 queue without bound. So after `answers_max` abandoned reads, a link sends a PING, whose response shows that the SessionActor has

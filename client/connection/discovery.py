@@ -2,8 +2,7 @@
 cluster, the system of its program (``programs``), the default run file (``projects``), and the Ray cluster at RAY_ADDRESS.
 
 Only an argument takes precedence over a test's system. Ray is used in this process only if the program has imported it.
-
-Asks a Ray cluster where its system runs. A child process does so, because a program can connect to Ray only once.
+Otherwise a child process asks Ray, because a program can connect to Ray only once.
 """
 
 import asyncio

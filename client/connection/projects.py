@@ -1,11 +1,11 @@
-"""Chooses among the systems of one user. A *project* is a directory in which `trilogue dev` has run. Rules:
+"""Chooses among the systems of one user. A *project* is a directory in which `trilogue dev` has run.
 
-1. Each `trilogue dev` writes a record, and locks it while it runs. Each `trilogue up` records its data directory, and writes
-   the user's run file unless that names another running system. So systems may stop or be killed in any order.
-2. Inside a project, the default is the system on that project's data. If there is none, the candidates are the systems of `up`
-   that do not have another project's data. Elsewhere, they are all running `trilogue dev` and all systems of `up`.
-3. Of several candidates, the default is the one with the id that the client already knows, or else the only one that runs.
-   Otherwise there is no default, and the error lists them.
+- Each `trilogue dev` writes a record, and locks it while it runs. Each `trilogue up` records its data directory, and writes the
+  user's run file unless that names another running system. So systems may stop or be killed in any order.
+- Inside a project, the default is the system on that project's data. If there is none, the candidates are the systems of `up`
+  that do not have another project's data. Elsewhere, they are all running `trilogue dev` and all systems of `up`.
+- Of several candidates, the default is the one with the id that the client already knows, or else the only one that runs.
+  Otherwise there is no default, and the error lists them.
 """
 
 import contextlib

@@ -1,9 +1,9 @@
 """Gives a deadline to the functions of Ray that wait for its head, which have none of their own.
 
-1. The functions run in daemon threads of their own. A call that hangs takes no thread from the program, and lets it exit.
-2. A call that misses its deadline in the queue never runs. One that has begun cannot be stopped, so pass only functions whose
-   late effect is harmless.
-3. While all threads hang, a call fails at once. The threads return when the head does.
+- The functions run in daemon threads of their own. A call that hangs takes no thread from the program, and lets it exit.
+- A call that misses its deadline in the queue never runs. One that has begun cannot be stopped, so pass only functions whose
+  late effect is harmless.
+- While all threads hang, a call fails at once. The threads return when the head does.
 """
 
 import asyncio

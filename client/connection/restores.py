@@ -1,9 +1,9 @@
-"""Notices that the system was restored from a backup while a client was open. Rules:
+"""Notices that the system was restored from a backup while a client was open.
 
-1. The first start of a backup gives the system a new, random *restore id*, which its actors report in each handshake. Nothing
-   else changes the id. Unlike an epoch, it also tells two restores of one backup apart.
-2. A restored system reuses seqs, frames, epochs and layouts, so all that the client and its program know may be wrong. A client
-   therefore serves one restore id. It uses no connection that reports another one, and ends with `ProofOfLoss`.
+- The first start of a backup gives the system a new, random *restore id*, which its actors report in each handshake. Nothing
+  else changes the id. Unlike an epoch, it also tells two restores of one backup apart.
+- A restored system reuses seqs, frames, epochs and layouts, so all that the client and its program know may be wrong. A client
+  therefore serves one restore id. It uses no connection that reports another one, and ends with `ProofOfLoss`.
 """
 
 from collections.abc import Callable

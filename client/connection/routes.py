@@ -1,25 +1,25 @@
-"""Locates the partitions' writers and opens all connections of a client. Rules:
+"""Locates the partitions' writers and opens all connections of a client.
 
-1. All connections of a client share one backoff (``protocol.timing.backoff``). During an outage, the number of connection
-   attempts therefore does not grow with the number of partitions. Each address has one attempt at a time. If that attempt
-   fails, all callers that wait for the address get its error.
-2. A request to a given address does not use a partition's link, where it would queue behind messages. Such requests use one
-   separate connection per address, which stays open for a while after the last request.
-3. A *look-up* sends WHERE, which asks for the partitions' writers. Any actor can respond. The client remembers a bounded number
-   of the addresses in the responses, so it depends on no single actor.
-4. If responses name different writers for a partition, the writer with the higher epoch wins. An OPEN message, with which a
-   SessionActor announces its partition, counts as a response.
-5. One look-up runs at a time. It queries a few addresses concurrently, then more, and finishes at the first valid response.
-   Later responses are also applied. The least recently queried address goes first. Each address has at most one query in
-   flight. While responses are slow, a look-up waits longer before it queries more addresses. All links that merely suspect a
-   move share one look-up in each `look_ms`.
-6. The query order also alternates between machines, since all addresses of a machine fail together. An address is *stale* if it
-   has failed and the last response did not list it. Stale addresses accumulate over time, and would use up the attempts that
-   rule 1 allows. So a look-up queries only one of them, unless no other address responds.
-7. Routes are kept by log number (``protocol.layout``). If responses have different layouts, the greater one wins. A DIVIDED
-   message counts as a response.
-8. Once a connection shows that the system was restored, all connection attempts fail (``restores``).
-9. A client keeps to one system. It uses no connection to another, even if that has taken over an address.
+- *Backoff.* All connections of a client share one backoff (``protocol.timing.backoff``). During an outage, the number of
+  connection attempts therefore does not grow with the number of partitions. Each address has one attempt at a time. If that
+  attempt fails, all callers that wait for the address get its error.
+- *Direct requests.* A request to a given address does not use a partition's link, where it would queue behind messages. Such
+  requests use one separate connection per address, which stays open for a while after the last request.
+- *Look-ups.* A look-up sends WHERE, which asks for the partitions' writers. Any actor can respond. The client remembers a
+  bounded number of the addresses in the responses, so it depends on no single actor.
+- *Conflicts.* If responses name different writers for a partition, the writer with the higher epoch wins. An OPEN message, with
+  which a SessionActor announces its partition, counts as a response.
+- *One look-up.* One look-up runs at a time. It queries a few addresses concurrently, then more, and finishes at the first valid
+  response. Later responses are also applied. The least recently queried address goes first. Each address has at most one query
+  in flight. While responses are slow, a look-up waits longer before it queries more addresses. All links that merely suspect a
+  move share one look-up in each `look_ms`.
+- *Query order.* The query order also alternates between machines, since all addresses of a machine fail together. An address is
+  *stale* if it has failed and the last response did not list it. Stale addresses accumulate over time, and would use up the
+  attempts that the backoff allows. So a look-up queries only one of them, unless no other address responds.
+- *Divisions.* Routes are kept by log number (``protocol.layout``). If responses have different layouts, the greater one wins. A
+  DIVIDED message counts as a response.
+- *Restores.* Once a connection shows that the system was restored, all connection attempts fail (``restores``).
+- *One system.* A client keeps to one system. It uses no connection to another, even if that has taken over an address.
 """
 
 import asyncio
@@ -69,7 +69,7 @@ class OtherSystem(ProtocolError):
 
 
 class Dialer:
-    """Opens all connections of a client, with a shared backoff (rule 1). `attempts` counts the connection attempts."""
+    """Opens all connections of a client, with a shared backoff. `attempts` counts the connection attempts."""
 
     def __init__(self, limits: Limits) -> None:
         self.attempts = 0
@@ -260,7 +260,7 @@ class Routes:
         raise max(problems, key=_severity)
 
     def _next_addresses(self, queried: set[str]) -> list[str]:
-        """Return the addresses that this look-up has not queried yet, in the order of rule 6."""
+        """Return the addresses that this look-up has not queried yet, in *query order*."""
         ranks: dict[str, int] = {}
         stale: list[str] = []
         per_machine = Counter[str]()
@@ -343,7 +343,7 @@ class Routes:
         return connection.heard if connection is not None else 0
 
     async def connect(self, address: str, *, on_message: OnMessage, on_closed: OnClosed) -> Connection:
-        """Connect to an actor (rule 8). `on_message` may run before this returns, so it must ask `admits` first."""
+        """Connect to an actor (*restores*). `on_message` may run before this returns, so it must ask `admits` first."""
         self.restores.check()
         connection = await self._dial(address, on_message, on_closed)
         if not self.admits(connection):

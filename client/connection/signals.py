@@ -1,7 +1,7 @@
-"""Signals: small values that a SessionActor passes to the gateways that subscribe to a session. Rules:
+"""Signals: small values that a SessionActor passes to the gateways that subscribe to a session.
 
-1. A signal has no seq and is not stored. It may be lost, and after a lost connection it may arrive twice.
-2. A signal is outdated soon, so it is not sent after `SIGNAL_WAIT_S`.
+- A signal has no seq and is not stored. It may be lost, and after a lost connection it may arrive twice.
+- A signal is outdated soon, so it is not sent after `SIGNAL_WAIT_S`.
 """
 
 import asyncio

@@ -1,8 +1,8 @@
-"""The connection state of a client (online, connecting or offline), for display to users. Rules:
+"""The connection state of a client (online, connecting or offline), for display to users.
 
-1. *Online*: there is no known error. *Connecting*: an error has lasted less than `offline_ms`, or the client is still connected
-   to some process of the system. *Offline*: the client has reached no process for `offline_ms`.
-2. A watcher always gets the current state. Changes are not queued, so a slow watcher skips intermediate states.
+- *Online*: there is no known error. *Connecting*: an error has lasted less than `offline_ms`, or the client is still connected
+  to some process of the system. *Offline*: the client has reached no process for `offline_ms`.
+- A watcher always gets the current state. Changes are not queued, so a slow watcher skips intermediate states.
 """
 
 import asyncio

@@ -1,12 +1,12 @@
-"""Atomic batches and deletions, which are sent as mutations (``protocol.sequencing.mutations``). Rules:
+"""Atomic batches and deletions, which are sent as mutations (``protocol.sequencing.mutations``).
 
-1. A call first waits for the outcomes of the messages that this client has posted to the session.
-2. A batch with an idempotency key is sent as the only mutation of a producer that is named after the key. So a repeat is
-   recognized, whichever process sends it.
-3. A batch without a key is sent under a random sender id, called a *channel* (see ``mutation_requests``). If the call ends
-   without a response, the next call with the same arguments reuses that channel, and so the SessionActor recognizes the repeat.
+- A call first waits for the outcomes of the messages that this client has posted to the session.
+- A batch with an idempotency key is sent as the only mutation of a producer that is named after the key. So a repeat is
+  recognized, whichever process sends it.
+- A batch without a key is sent under a random sender id, called a *channel* (see ``mutation_requests``). If the call ends
+  without a response, the next call with the same arguments reuses that channel, and so the SessionActor recognizes the repeat.
 
-Erases all of one sender's messages in a session. The stores find them, because only they know who sent a trimmed message.
+To erase all of one sender's messages, the stores must find them, because only they know who sent a trimmed message.
 """
 
 import asyncio
@@ -61,12 +61,12 @@ from trilogue.client.outbox.outbox import Outbox
 from trilogue.client.reading.bulk import BulkReader, PartitionStores
 
 UNANSWERED_BATCHES_MAX: Final = 1_024
-"""The maximum number of keyless batches that a client remembers because they got no response (rule 3)."""
+"""The maximum number of keyless batches that a client remembers because they got no response."""
 ERASURES_AT_ONCE_MAX: Final = 32
 
 
 class _Unanswered(NamedTuple):
-    """A keyless batch that got no response (rule 3)."""
+    """A keyless batch that got no response."""
 
     call: bytes  # The digest of the call's arguments.
     channel: Channel
@@ -180,7 +180,7 @@ class Batches:
             raise Unavailable(f"{text}: {self._links.trouble or 'try again later'}") from None
 
     async def _send_on_channel(self, mutation: Mutation, sender: str) -> tuple[str, MutationResult]:
-        """Send a batch without a key (rule 3), and return its sender id and the response."""
+        """Send a batch without a key, and return its sender id and the response."""
         call = _digest_of_call(mutation, sender) if self._unanswered else b""
         earlier = next((entry for entry in self._unanswered if entry.call == call), None)
         if earlier is not None:

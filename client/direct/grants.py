@@ -1,12 +1,12 @@
-"""Reads, changes and compacts the grants of members (``protocol.format.grants``). Rules:
+"""Reads, changes and compacts the grants of members (``protocol.format.grants``).
 
-1. A read first gets a *confirmed* head (GRANTS), so it reflects every change that was acked before it began. Concurrent reads
-   of one partition share a request.
-2. A change is appended without a condition, so writers never conflict.
-3. The writer of every `CHECK_EVERY`th message, or of a large change, compacts the session if most of its entries are obsolete.
-   A compaction that fails is harmless, because a later writer repeats it.
-4. A deletion first ends the session's grants in all partitions, so an interruption leaves none behind. A conditional deletion
-   ends them afterwards, because it may be refused. A session that does not exist loses its grants too.
+- A read first gets a *confirmed* head (GRANTS), so it reflects every change that was acked before it began. Concurrent reads of
+  one partition share a request.
+- A change is appended without a condition, so writers never conflict.
+- The writer of every `CHECK_EVERY`th message, or of a large change, compacts the session if most of its entries are obsolete. A
+  compaction that fails is harmless, because a later writer repeats it.
+- A deletion first ends the session's grants in all partitions, so an interruption leaves none behind. A conditional deletion
+  ends them afterwards, because it may be refused. A session that does not exist loses its grants too.
 """
 
 import asyncio

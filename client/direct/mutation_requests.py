@@ -1,16 +1,16 @@
-"""Sends mutations (``protocol.sequencing.mutations``) for gateways, edits and read positions, bypassing the outbox. Rules:
+"""Sends mutations (``protocol.sequencing.mutations``) for gateways, edits and read positions, bypassing the outbox.
 
-1. Like any request, a mutation is retried until its deadline. This is safe because each number is applied only once.
-2. If the caller supplies no number, the mutation is sent under a random sender id, called a *channel*. A channel has one
-   mutation in flight at a time. A mutation's number consists of a *producer epoch* and a count, and a channel starts a new
-   epoch for each mutation. The count restarts in each epoch, so the client need not know its last number in any session.
-3. A CREATE is sent under the reserved producer name `_CREATOR`. The log keeps each sender's last number permanently, so the
-   *creator* of a session needs no separate record. It is the sender that has a number under that name in the session's current
-   generation (`life`).
-4. A batch's idempotency key is a producer name, so a new generation frees it. A partial deletion keeps the generation. If it
-   has removed the key's batch, the key's next batch uses the producer's next epoch.
-5. The DELETE of a `forget` is sent under the reserved producer name `_FORGETTER`, so that imports and restores recognize it.
-   If the session is deleted already, an APPEND without a body leaves the same mark for the life that has ended.
+- Like any request, a mutation is retried until its deadline. This is safe because each number is applied only once.
+- If the caller supplies no number, the mutation is sent under a random sender id, called a *channel*. A channel has one
+  mutation in flight at a time. A mutation's number consists of a *producer epoch* and a count, and a channel starts a new epoch
+  for each mutation. The count restarts in each epoch, so the client need not know its last number in any session.
+- A CREATE is sent under the reserved producer name `_CREATOR`. The log keeps each sender's last number permanently, so the
+  *creator* of a session needs no separate record. It is the sender that has a number under that name in the session's current
+  generation (`life`).
+- A batch's idempotency key is a producer name, so a new generation frees it. A partial deletion keeps the generation. If it has
+  removed the key's batch, the key's next batch uses the producer's next epoch.
+- The DELETE of a `forget` is sent under the reserved producer name `_FORGETTER`, so that imports and restores recognize it. If
+  the session is deleted already, an APPEND without a body leaves the same mark for the life that has ended.
 """
 
 import secrets
@@ -54,7 +54,7 @@ _OF_CREATE: Final[dict[int, int]] = {
 
 
 class Channel(NamedTuple):
-    """A random outbox id, and the producer epoch of its next mutation (rule 2)."""
+    """A random outbox id, and the producer epoch of its next mutation."""
 
     outbox_id: str
     epoch: int
@@ -116,7 +116,7 @@ class MutationSender:
                 return result
 
     async def create(self, mutation: Mutation, sender: str) -> MutationResult:
-        """Send a CREATE, and record `sender` as the creator (rule 3).
+        """Send a CREATE, and record `sender` as the creator.
 
         If the session already has messages but no content type, no creator is recorded, and the outcome is OVERTAKEN.
         """
@@ -139,7 +139,7 @@ class MutationSender:
     async def created_life(self, session: str, sender: str) -> int | None:
         """Return the session's current generation (`life`) if `sender` created the session, and otherwise None."""
         # Send a mutation that is certain to be refused. The refusal has the last number that this sender used under the
-        # producer name `_CREATOR`. That number is 0 unless the sender created the session (rule 3).
+        # producer name `_CREATOR`. That number is 0 unless the sender created the session.
         result = await self.of_producer(Mutation(session, APPEND, n=1, if_head=IMPOSSIBLE_HEAD), sender, _CREATOR)
         return result.properties.life if result.last_n else None
 
@@ -172,7 +172,7 @@ class MutationSender:
 
 
 def creator_id(sender: str, life: int) -> str:
-    """Return the sender id that a session has if `sender` has created it in this life (rule 3)."""
+    """Return the sender id that a session has if `sender` has created it in this life."""
     return producer_id_of(sender, _CREATOR, life)
 
 
@@ -182,7 +182,7 @@ def forgetter_id(life: int) -> str:
 
 
 def _next_epoch_of_key(result: MutationResult) -> int:
-    """Return the producer epoch in which a batch with a key must be sent again, or 0 if `result` is final (rule 4)."""
+    """Return the producer epoch in which a batch with a key must be sent again, or 0 if `result` is final."""
     epoch, later_messages = split_number(result.last_n)
     if result.outcome == MutationOutcome.STALE:
         return epoch

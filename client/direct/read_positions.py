@@ -1,10 +1,8 @@
-"""Reads and changes the session with a member's read positions and settings (``protocol.format.read_positions``).
+"""A member's read positions and settings (``protocol.format.read_positions``), and the unread counts that follow from them.
 
-Unread counts and previews, for the gateway's streams and for the lists of rooms and of members. Counts are never stored.
-
-A message is unread if it follows the member's position, is from another sender, and is neither erased nor trimmed. Two kinds
-never count: a *quiet* message, which has the header `QUIET_HEADER` and is no room's preview either, and a *receipt*, which is
-the body `{"seen": SEQ}` in a session `ROOM/seen`, as the chat page writes it (``page/receipts.js``).
+Counts are never stored. A message is unread if it follows the member's position, is from another sender, and is neither erased
+nor trimmed. Two kinds never count: a *quiet* message, which has the header `QUIET_HEADER` and is no room's preview either, and
+a *receipt*, which is the body `{"seen": SEQ}` in a session `ROOM/seen`, as the chat page writes it (``page/receipts.js``).
 
 Only a room's newest messages are counted, up to a *depth* that depends on the number of the member's rooms. A count that needs
 more of them is *capped*: it is a lower bound, and says so.

@@ -1,13 +1,13 @@
-"""Writes and reads large values (``calls.large_values``). Each has an internal session in the partition of its actor. Rules:
+"""Writes and reads large values (``calls.large_values``). Each has an internal session in the partition of its actor.
 
-1. After its last deletion, the session has a `ValueHeader`, then the value's *pieces* in order, and then any `ValueNote`s.
-2. The header and each piece are appended only at their own seq. So the writers of equal values share the work, a writer
-   continues where a killed one has stopped, and a stored value is not written again.
-3. A writer ends with a note, and only then stores the reference. A review (``commit_io.value_review``) deletes a session only
-   at the last seq that it has read. So either it sees the note, or the writer notices the deletion and begins again.
-4. A client has a bounded number of pieces under way, however many values it transfers.
-5. A reader checks the whole value against its writer's CRC, or against the digest if the header has none.
-6. A long value is read directly from a store, so that it does not delay the partition's writer.
+- After its last deletion, the session has a `ValueHeader`, then the value's *pieces* in order, and then any `ValueNote`s.
+- The header and each piece are appended only at their own seq. So the writers of equal values share the work, a writer
+  continues where a killed one has stopped, and a stored value is not written again.
+- A writer ends with a note, and only then stores the reference. A review (``commit_io.value_review``) deletes a session only at
+  the last seq that it has read. So either it sees the note, or the writer notices the deletion and begins again.
+- A client has a bounded number of pieces under way, however many values it transfers.
+- A reader checks the whole value against its writer's CRC, or against the digest if the header has none.
+- A long value is read directly from a store, so that it does not delay the partition's writer.
 """
 
 import asyncio
@@ -91,7 +91,7 @@ class ValueNote(NamedTuple):
 
 
 class _Places:
-    """Applies rule 4 to one direction. Short pieces do not wait for long ones."""
+    """Bounds the pieces under way in one direction. Short pieces do not wait for long ones."""
 
     def __init__(self, limits: Limits) -> None:
         self._piece_bytes_max, self._short_max = limits.value_piece_bytes_max, limits.value_pieces_at_once_max

@@ -1,14 +1,14 @@
 """Conditional writes, in which the caller chooses the message's number (``protocol.sequencing.conditional_writes``).
 
-They bypass the outbox. Rules:
+They bypass the outbox.
 
-1. Runs that are posted for a partition in one event loop iteration are sent in order, in one WRITE request if they fit.
-2. Like any request, a WRITE is retried until its deadline. This is safe because each number is stored only once.
-3. Each call of `Client.write` has a write id, by which the SessionActor tells its retries from other calls. If a call ends
-   without a response, this client's next call with the same arguments is its repeat, and gets its id.
-4. A duplicate without a write id may be another caller's, so the stored message is read. The library's own writes compare its
-   body.
-5. A run is posted for one log. If a division ends that log, the run's outcome is `Divided`.
+- Runs that are posted for a partition in one event loop iteration are sent in order, in one WRITE request if they fit.
+- Like any request, a WRITE is retried until its deadline. This is safe because each number is stored only once.
+- Each call of `Client.write` has a write id, by which the SessionActor tells its retries from other calls. If a call ends
+  without a response, this client's next call with the same arguments is its repeat, and gets its id.
+- A duplicate without a write id may be another caller's, so the stored message is read. The library's own writes compare its
+  body.
+- A run is posted for one log. If a division ends that log, the run's outcome is `Divided`.
 """
 
 import asyncio

@@ -12,9 +12,8 @@
   later, commands get the `RedisErrorReply` MOVED. If the node in the URL is gone or has become a replica, the other known
   cluster nodes are tried.
 
-The reserve of a store on Redis (``protocol.replication.disk_space``).
-
-Memory cannot be set aside on a server. Instead, the store may exceed the server's `maxmemory` by the size of its reserve.
+Memory cannot be set aside on a server. Instead, a store may exceed the server's `maxmemory` by the size of its reserve
+(``protocol.replication.disk_space``).
 """
 
 import contextlib

@@ -1,9 +1,9 @@
-"""The *form* of a body, and how an edit's form is stored. ``provenance`` decides what a form means for readers. Rules:
+"""The *form* of a body, and how an edit's form is stored. ``provenance`` decides what a form means for readers.
 
-1. A new message's form follows from its sender id. An edit leaves that id unchanged, so its form is stored separately.
-2. The form is a SKIP record that precedes the EDIT record in the same frame, under the sender id `FORM_SENDER_ID`. Its number
-   encodes the edit's revision and form.
-3. An edit without that record has the form UNKNOWN.
+- A new message's form follows from its sender id. An edit leaves that id unchanged, so its form is stored separately.
+- The form is a SKIP record that precedes the EDIT record in the same frame, under the sender id `FORM_SENDER_ID`. Its number
+  encodes the edit's revision and form.
+- An edit without that record has the form UNKNOWN.
 """
 
 from enum import IntEnum

@@ -9,7 +9,7 @@
 - Stores keep compacted frames and use them to backfill other stores. A writer never sends one in an APPEND.
 - A frame that is lost on every store is replaced by a compacted frame without bodies, rebuilt from a store's index
   (`lost_frame`).
-- Once a later record restates their numbers, whole records are removed too (``folds``), and emptied frames merge (``folds``).
+- Once a later record restates their numbers, whole records are removed too, and emptied frames merge (``folds``).
 
 A compacted frame has the normal frame layout with `FLAG_COMPACTED` set. Its header records its location in the journal (segment
 number and offset), as the journal's control records do. Its payload is the original 64-byte header followed by the records.

@@ -12,7 +12,7 @@
 - Each store then removes the covered records, whenever it compacts their frames. An `Omitted` record takes their place. It
   keeps the positions of pattern readers, and says that the log is whole only with the frames up to `known_upto`.
 
-*Spans*: one compacted frame that stands for consecutive frames which folding has emptied (``folds``). Pure.
+A *span* is one compacted frame that stands for consecutive frames which folding has emptied.
 
 - A span's frames are committed, and have one epoch. Its inner header has the index and the CRC of the last frame, and the
   `prev_crc` of the first. So it continues a chain like a frame.

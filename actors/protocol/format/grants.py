@@ -1,19 +1,19 @@
-"""The format of grants, which give a gateway's user (a *member*) access to single sessions. Pure. Rules:
+"""The format of grants, which give a gateway's user (a *member*) access to single sessions. Pure.
 
-1. A member's grants are in the session `$trilogue/grants/NAME~`. That prefix is hidden, retention spares it, and
-   restricted tokens may not write it. A commit's send may have a number after the name, which `restored_name` removes.
-2. Each message is a JSON object. A *change* has one key, a level or "revoke", with a list of sessions. The last change of a
-   session counts. Anything else is ignored.
-3. A *snapshot* has the key "upto" as well, and repeats the grants as they were at that seq. It may take several messages, with
-   other messages between them. Once it is stored, the messages up to that seq are trimmed. So it needs no lock.
-4. A reader that began after a trim takes from a snapshot only the sessions for which it has seen no change. It ignores a
-   snapshot that is older than the trim. Any other reader ignores all snapshots.
-5. The deletion of a session revokes its grants (``session.members``). Such an *ending* has the key "ended" as well, so
-   that a restore which undoes the deletion does not repeat it.
-6. Grants that begin after a seq are written as a revocation with two more keys: "grant" has their level, and "after" a seq for
-   each session.
-7. A change with the key "keep" sets only the level, and keeps the `after` of the present grant. A reader that began after a
-   trim takes that `after` from the snapshot.
+- A member's grants are in the session `$trilogue/grants/NAME~`. That prefix is hidden, retention spares it, and restricted
+  tokens may not write it. A commit's send may have a number after the name, which `restored_name` removes.
+- Each message is a JSON object. A *change* has one key, a level or "revoke", with a list of sessions. The last change of a
+  session counts. Anything else is ignored.
+- A *snapshot* has the key "upto" as well, and repeats the grants as they were at that seq. It may take several messages, with
+  other messages between them. Once it is stored, the messages up to that seq are trimmed. So it needs no lock.
+- A reader that began after a trim takes from a snapshot only the sessions for which it has seen no change. It ignores a
+  snapshot that is older than the trim. Any other reader ignores all snapshots.
+- The deletion of a session revokes its grants (``session.members``). Such an *ending* has the key "ended" as well, so that a
+  restore which undoes the deletion does not repeat it.
+- Grants that begin after a seq are written as a revocation with two more keys: "grant" has their level, and "after" a seq for
+  each session.
+- A change with the key "keep" sets only the level, and keeps the `after` of the present grant. A reader that began after a trim
+  takes that `after` from the snapshot.
 """
 
 import json

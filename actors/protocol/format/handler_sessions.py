@@ -1,22 +1,18 @@
 """The parts of the handlers' stored data that a SessionActor or a store reads.
 
 A SessionActor needs the names of the reserved sessions that hold commits and results. It also extracts call results from the
-messages of those sessions. ``trilogue.commits.commit`` defines the rest of the format, and ``stored_kinds`` lists
-what applies to each kind of session.
+messages of those sessions. ``trilogue.commits.commit`` defines the rest of the format, and ``stored_kinds`` lists what applies
+to each kind of session.
 
 The *outcome* of a call is its encoded return value or exception. The SessionActor treats it as opaque bytes. It knows only the
 outcome of a cancelled call, so that the caller need not wait until the actor has reached that call.
 
-Reads from an actor's newest commit where one of its calls stands (``trilogue.commits.commit_codec``). Pure.
+Where a call stands is read from its actor's newest commit (``trilogue.commits.commit_codec``), and not from a journal. So the
+cost does not depend on the call's history, and a hung call counts as running. No value, argument or error is shown.
 
-It reads no journal, so its cost does not depend on the call's history. For the same reason, a hung call counts as running.
-The result has no value, argument or error of the call.
-
-What a restricted caller sees of a failed call's outcome. ``commits.calls.outcomes`` defines the format. Pure. Rules:
-
-1. A *refusal* is meant for the caller, so it keeps its text and its attributes.
-2. Any other error keeps only its classes, because its text may have a password or another user's data.
-3. No error keeps its traceback, which quotes the error's causes too.
+Of a failed call (``commits.calls.outcomes``), a restricted caller sees a *refusal* with its text and attributes, because it is
+meant for the caller. Any other error keeps only its classes, because its text may have a password or another user's data. No
+error keeps its traceback, which quotes the error's causes too.
 """
 
 from collections.abc import Container, Mapping, Sequence

@@ -1,13 +1,13 @@
-"""A message's headers: a small map from text to text. Rules:
+"""A message's headers: a small map from text to text.
 
-1. A sender validates the map and *packs* it as msgpack. All code between the sender and the reader handles only the packed
-   bytes. For a message without headers, these bytes are empty.
-2. The packed headers count towards every limit that the body counts towards.
-3. If any message of a run has headers, the run has one extra item that lists them. Other runs do not have this item.
-4. A repeated key must have no headers or those of its original, apart from the trace context (`drops_headers`). A sender's own
-   retry under the same number is compared by its body alone.
-5. An import marks a message of `Client.write` by packing its headers, even if there are none, as msgpack's longest kind of
-   map. No sender may use that encoding, and every release reads the same headers from it (``provenance``).
+- A sender validates the map and *packs* it as msgpack. All code between the sender and the reader handles only the packed
+  bytes. For a message without headers, these bytes are empty.
+- The packed headers count towards every limit that the body counts towards.
+- If any message of a run has headers, the run has one extra item that lists them. Other runs do not have this item.
+- A repeated key must have no headers or those of its original, apart from the trace context (`drops_headers`). A sender's own
+  retry under the same number is compared by its body alone.
+- *Import mark.* An import marks a message of `Client.write` by packing its headers, even if there are none, as msgpack's
+  longest kind of map. No sender may use that encoding, and every release reads the same headers from it (``provenance``).
 """
 
 from collections import deque
@@ -45,7 +45,7 @@ type BatchHeaders = Headers | Sequence[Headers | None] | None
 
 
 class HeadedBody:
-    """A body with its packed headers, while the message is queued. `len()` returns their combined size (rule 2)."""
+    """A body with its packed headers, while the message is queued. `len()` returns their combined size."""
 
     __slots__ = ("body", "headers")
 
@@ -143,18 +143,17 @@ def drops_headers(repeat: bytes, original: bytes | None) -> bool:
 
 
 def with_import_mark(packed: bytes) -> bytes:
-    """Return the same headers with the mark of rule 5."""
+    """Return the same headers with the *import mark*."""
     headers = unpack_headers(packed)
     return _LONG_MAP + len(headers).to_bytes(4) + b"".join(msgpack.packb(text) for pair in headers.items() for text in pair)
 
 
 def has_import_mark(packed: bytes) -> bool:
-    """Return whether the headers have the mark of rule 5."""
     return packed.startswith(_LONG_MAP)
 
 
 def erased_headers(packed: bytes) -> bytes:
-    """Return what remains of an erased message's headers, which is at most the mark of rule 5."""
+    """Return what remains of an erased message's headers, which is at most the *import mark*."""
     return with_import_mark(b"") if has_import_mark(packed) else b""
 
 

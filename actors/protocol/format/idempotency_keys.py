@@ -1,22 +1,21 @@
-"""Idempotency keys: decides when a message is a duplicate of an earlier one. Rules:
+"""Idempotency keys: decides when a message is a duplicate of an earlier one.
 
-1. A key is valid within its session for `key_honoured_ms` of *log time* (``log_clock``). Its age is the difference between the
-   `stored_at_us` of the original message and of the repeated one. Both times are in the log, so every writer and `verify` reach
-   the same decision.
-2. A message that repeats a key with the same body is acked with the original's seq, whatever its own n and sender are. Its n is
-   logged as an alias of that seq, so that the sender's numbering has no gap.
-3. A message that repeats a key with a different body or different headers is refused permanently. Dropping it would lose it
-   silently, and storing it would break the key's guarantee. Both are compared by a 128-bit digest. The headers of a call, or
-   of an original that is erased or trimmed, may not be compared. The refused message's n is logged as a skip.
-4. A duplicate does not extend a key's lifetime.
-5. Deleting a message with its session frees its key, unless it is a call. Trimming or erasing it does not.
-6. The lifetime of a call's key starts when the call ends. A store reports that start in place of `stored_at_us`
-   (``index.call_keys``), so a call's key counts as expired only after a lookup.
+- A key is valid within its session for `key_honoured_ms` of *log time* (``log_clock``). Its age is the difference between the
+  `stored_at_us` of the original message and of the repeated one. Both times are in the log, so every writer and `verify` reach
+  the same decision.
+- A message that repeats a key with the same body is acked with the original's seq, whatever its own n and sender are. Its n is
+  logged as an alias of that seq, so that the sender's numbering has no gap.
+- A message that repeats a key with a different body or different headers is refused permanently. Dropping it would lose it
+  silently, and storing it would break the key's guarantee. Both are compared by a 128-bit digest. The headers of a call, or of
+  an original that is erased or trimmed, may not be compared. The refused message's n is logged as a skip.
+- A duplicate does not extend a key's lifetime.
+- Deleting a message with its session frees its key, unless it is a call. Trimming or erasing it does not.
+- The lifetime of a call's key starts when the call ends. A store reports that start in place of `stored_at_us`
+  (``index.call_keys``), so a call's key counts as expired only after a lookup.
 
-When an actor's *late* calls have ended. Their idempotency keys count from then, also after their commits are gone. Pure.
-
-A call is late if it ends more than `Limits.late_call_us` after it was stored, or if its stored time is unknown to whoever ends
-it. Each commit lists the recent ones in a few ranges of seqs. A range may include calls that were not late.
+The key of a *late* call counts from the call's end also after its commit is gone. A call is late if it ends more than
+`Limits.late_call_us` after it was stored, or if its stored time is unknown to whoever ends it. Each commit lists the recent
+ones in a few ranges of seqs. A range may include calls that were not late.
 """
 
 from collections.abc import Sequence

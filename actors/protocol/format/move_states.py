@@ -1,11 +1,11 @@
-"""Where a partition stands in a move between two systems. Pure. Rules:
+"""Where a partition stands in a move between two systems. Pure.
 
-1. A move has one live system. The target is *closed* from the first round to the end of the last one, and the source from the
-   start of the last round on. A closed partition serves reads, but takes no writes, feeds no worker and expires nothing.
-2. The state is the newest message of an internal session. So it is ordered with the writes, and every later writer finds it.
-3. Only the import that has named the target's export may write to it (`wire.Mover`).
-4. Stored times never decrease within a log. So while a target is receiving, its clock is *held*: only copied messages advance
-   it (``sequencing.copies``), and all other records get the time of the last one.
+- A move has one live system. The target is *closed* from the first round to the end of the last one, and the source from the
+  start of the last round on. A closed partition serves reads, but takes no writes, feeds no worker and expires nothing.
+- The state is the newest message of an internal session. So it is ordered with the writes, and every later writer finds it.
+- Only the import that has named the target's export may write to it (`wire.Mover`).
+- Stored times never decrease within a log. So while a target is receiving, its clock is *held*: only copied messages advance it
+  (``sequencing.copies``), and all other records get the time of the last one.
 """
 
 from enum import IntEnum

@@ -22,7 +22,7 @@ from trilogue.actors.protocol.errors import (
 
 
 class Code(IntEnum):
-    """The reason for a refusal. A refusal means that nothing was stored (G8)."""
+    """The reason for a refusal. A refusal means that nothing was stored."""
 
     OK = 0
     # Temporary codes: the same request may succeed later.

@@ -1,11 +1,11 @@
 """The table of all kinds of internal sessions: who may read each, what erases it, what bounds it, and how it moves. Pure.
 
 Rights, retention, forgetting, erasing, the removal of a group, divisions and exports read this table, and the manual's page is
-generated from it. Rules:
+generated from it.
 
-1. Every internal session has a kind. A backup has all kinds, because it copies whole logs.
-2. Divisions and retention look only at the prefix. So kinds with the same prefix have the same `Reach` and the same `Lifetime`.
-3. A later release may write a kind that is missing here. Its prefix divides and expires it, and it has the strictest readers.
+- Every internal session has a kind. A backup has all kinds, because it copies whole logs.
+- Divisions and retention look only at the prefix. So kinds with the same prefix have the same `Reach` and the same `Lifetime`.
+- A later release may write a kind that is missing here. Its prefix divides and expires it, and it has the strictest readers.
 """
 
 import re
@@ -217,13 +217,13 @@ _ANY_KIND: Final = re.compile("|".join(map(_pattern_of, STORED_KINDS)))
 
 
 def stored_kind_of(session: str) -> StoredKind | None:
-    """Return the kind of an internal session, or None for an ordinary session and under rule 3."""
+    """Return the kind of an internal session, or None for an ordinary session and for a kind of a later release."""
     found = _ANY_KIND.match(session)
     return STORED_KINDS[found.lastindex - 1] if found and found.lastindex else None
 
 
 def prefixes_in(*scopes: Reach) -> tuple[str, ...]:
-    """Return the prefixes of all kinds with these scopes (rule 2)."""
+    """Return the prefixes of all kinds with these scopes."""
     return (*dict.fromkeys(kind.prefix for kind in STORED_KINDS if kind.scope in scopes),)
 
 

@@ -1,26 +1,27 @@
 """One proposer's operation on the register: runs CASPaxos rounds until the operation is decided.
 
 The caller calls `start` at the beginning, and again after each `RetryRoundEffect`. It executes the effects, and delivers at
-most one response from each acceptor to each request. Rules:
+most one response from each acceptor to each request.
 
-1. A round requests promises under a new ballot. Each promise reports the value that the acceptor last accepted. Once a majority
-   has promised, the reported value with the highest ballot wins. The round then asks the acceptors to accept either that value,
-   or the new value that the operation derives from it. The operation has an outcome only when a majority has accepted.
-2. A round without a majority is retried until there is an outcome. A missing response never means "no".
-3. A compare-and-set has succeeded if it finds its own data with the intended version. Two proposers must therefore never
-   propose the same data. To ensure this, the data includes the id of its writer. If the operation finds another version, the
-   outcome is `VersionConflict`. Its field `tried` is true if the operation had already proposed its data. That write may have
-   succeeded and then been overwritten.
-4. A value that a majority has accepted under the same ballot is current. A read first queries the acceptors without a ballot,
-   which writes nothing. It runs a full round only if their responses do not reveal a current value.
-5. When the voter set changes, a key's value is marked as *moved*, and never changes again under the old voter set. The
-   operation continues under the next voter set, which is stored in `VOTER_SET_KEY`.
-6. A key that is empty under voter set v > 1 may have a value under v - 1. That value (or its absence) is first marked as moved,
-   and then carried over to voter set v.
-7. The first voter set after a quorum rescue starts with the values that the rescue restores. Under that voter set, an empty key
-   is one that has not been restored yet. Only `Restore` may write it, and all other operations retry.
-8. A key may be *born* under a later voter set, because its name was not in use before. It is never looked up or written under
-   an earlier one, whose voters may be gone.
+- *Rounds.* A round requests promises under a new ballot. Each promise reports the value that the acceptor last accepted. Once a
+  majority has promised, the reported value with the highest ballot wins. The round then asks the acceptors to accept either
+  that value, or the new value that the operation derives from it. The operation has an outcome only when a majority has
+  accepted.
+- *Retries.* A round without a majority is retried until there is an outcome. A missing response never means "no".
+- *Compare-and-set.* A compare-and-set has succeeded if it finds its own data with the intended version. Two proposers must
+  therefore never propose the same data. To ensure this, the data includes the id of its writer. If the operation finds another
+  version, the outcome is `VersionConflict`. Its field `tried` is true if the operation had already proposed its data. That
+  write may have succeeded and then been overwritten.
+- *Reads.* A value that a majority has accepted under the same ballot is current. A read first queries the acceptors without a
+  ballot, which writes nothing. It runs a full round only if their responses do not reveal a current value.
+- *Moved keys.* When the voter set changes, a key's value is marked as *moved*, and never changes again under the old voter set.
+  The operation continues under the next voter set, which is stored in `VOTER_SET_KEY`.
+- *Carrying over.* A key that is empty under voter set v > 1 may have a value under v - 1. That value (or its absence) is first
+  marked as moved, and then carried over to voter set v.
+- *After a rescue.* The first voter set after a quorum rescue starts with the values that the rescue restores. Under that voter
+  set, an empty key is one that has not been restored yet. Only `Restore` may write it, and all other operations retry.
+- *Later keys.* A key may be *born* under a later voter set, because its name was not in use before. It is never looked up or
+  written under an earlier one, whose voters may be gone.
 """
 
 from enum import Enum
@@ -248,7 +249,7 @@ class Proposal:
         return [RetryRoundEffect(self._conflict)]
 
     def _decide(self) -> list[Effect]:
-        """Decide what to propose, once a majority has reported its accepted values. The highest ballot wins (rule 1)."""
+        """Decide what to propose, once a majority has reported its accepted values. The highest ballot wins."""
         top = max(self._votes.values(), key=lambda vote: vote.accepted)
         in_force = all(vote.accepted == top.accepted for vote in self._votes.values())
         value = top.value
@@ -312,7 +313,7 @@ class Proposal:
     # ------------------------------------------------------------------ changes of voter set
 
     def _follow(self) -> list[Effect]:
-        """Carry a moved key's value over to the next voter set, and continue there (rules 5 and 6)."""
+        """Carry a moved key's value over to the next voter set, and continue there."""
         number = self._here + 1
         self._carried = _Carried(number, self._value._replace(moved=False))
         self._goal = max(self._goal, number)

@@ -1,25 +1,25 @@
-"""The voting rules of one acceptor of the register, and the parsing of ballots and values in messages.
+"""The voting rules of the register's acceptors and voter sets, and the parsing of ballots and values in messages.
 
-An acceptor keeps one `AcceptorCell` (its promise and accepted value) per key. Rules:
+An acceptor keeps one `AcceptorCell` (its promise and accepted value) per key:
 
-1. A ballot is (n, proposer). `proposer` is new for every process start, and no n is used twice.
-2. An acceptor promises only a ballot above all its earlier promises. The response includes what it has accepted so far.
-3. An acceptor accepts a value unless it has promised a higher ballot. Each ballot has only one value.
-4. `prepare` and `accept` return the new `AcceptorCell`, or None if nothing changed. The caller writes the cell to disk *before*
-   it sends the response.
-5. `NO_BALLOT` is never promised, so a request with it is a pure read that writes nothing and disturbs no proposer.
+- A ballot is (n, proposer). `proposer` is new for every process start, and no n is used twice.
+- An acceptor promises only a ballot above all its earlier promises. The response includes what it has accepted so far.
+- An acceptor accepts a value unless it has promised a higher ballot. Each ballot has only one value.
+- `prepare` and `accept` return the new `AcceptorCell`, or None if nothing changed. The caller writes the cell to disk *before*
+  it sends the response.
+- `NO_BALLOT` is never promised, so a request with it is a pure read that writes nothing and disturbs no proposer.
 
-The voter set (`VoterSet`): the stores that maintain the register. Rules:
+The voter set (`VoterSet`) lists the stores that maintain the register:
 
-1. A voter set lists its acceptors by id. An acceptor gets its id when its file is created. A store whose directory was wiped
-   therefore has a new id, and does not vote.
-2. A decision needs a majority of *one* voter set; votes from two voter sets are never combined.
-3. Voter set 1 is formed when all its voters agree. Voter set v + 1 is the value of `VOTER_SET_KEY` under voter set v. That
-   value is written once, and is not announced before it is decided.
-4. The voter set with a given number never changes.
-5. Voter set numbers are grouped into *eras*. Within an era, each voter set was chosen by the previous one. A new era starts
-   with a rescue, when an operator declares that most voters are permanently lost (`rescued`). Once an acceptor knows a voter
-   set of a later era, it no longer votes in earlier eras. Lost stores therefore cannot form a majority if they return.
+- A voter set lists its acceptors by id. An acceptor gets its id when its file is created. A store whose directory was wiped
+  therefore has a new id, and does not vote.
+- A decision needs a majority of *one* voter set; votes from two voter sets are never combined.
+- Voter set 1 is formed when all its voters agree. Voter set v + 1 is the value of `VOTER_SET_KEY` under voter set v. That value
+  is written once, and is not announced before it is decided.
+- The voter set with a given number never changes.
+- Voter set numbers are grouped into *eras*. Within an era, each voter set was chosen by the previous one. A new era starts with
+  a rescue, when an operator declares that most voters are permanently lost (`rescued`). Once an acceptor knows a voter set of a
+  later era, it no longer votes in earlier eras. Lost stores therefore cannot form a majority if they return.
 """
 
 from collections.abc import Mapping, Sequence
@@ -83,14 +83,14 @@ EMPTY = AcceptorCell(NO_BALLOT, NO_BALLOT, None)
 
 
 def prepare(cell: AcceptorCell, ballot: Ballot) -> tuple[AcceptorCell | None, Vote]:
-    """Promise to accept nothing below `ballot`, or refuse (rule 2)."""
+    """Promise to accept nothing below `ballot`, or refuse."""
     if ballot <= cell.promised:
         return None, Vote(False, *cell)
     return cell._replace(promised=ballot), Vote(True, ballot, cell.accepted, cell.value)
 
 
 def accept(cell: AcceptorCell, ballot: Ballot, value: Value) -> tuple[AcceptorCell | None, Vote]:
-    """Accept `value`, or refuse (rule 3). A repeated request succeeds without a write."""
+    """Accept `value`, or refuse. A repeated request succeeds without a write."""
     if ballot < cell.promised or ballot == NO_BALLOT:
         return None, Vote(False, *cell)
     if ballot == cell.accepted:
@@ -100,7 +100,7 @@ def accept(cell: AcceptorCell, ballot: Ballot, value: Value) -> tuple[AcceptorCe
 
 
 class Ballots:
-    """Generates the ballots of one process. All its operations share this object, so no ballot is used twice (rule 1)."""
+    """Generates the ballots of one process. All its operations share this object, so no ballot is used twice."""
 
     def __init__(self, proposer: str) -> None:
         """`proposer` is a UUID that is new for every process start."""
@@ -179,7 +179,7 @@ class KnownVoterSets:
         return self._known.get(number)
 
     def learn(self, voter_set: VoterSet) -> bool:
-        """Remember a decided voter set. Return False and change nothing if a different set has the same number (rule 4)."""
+        """Remember a decided voter set. Return False and change nothing if a different set has the same number."""
         return self._known.setdefault(voter_set.number, voter_set) == voter_set
 
 
@@ -189,22 +189,22 @@ def founders_of(stores: Sequence[str]) -> tuple[str, ...]:
 
 
 def is_voter(voter_set: VoterSet | None, acceptor: str) -> bool:
-    """Return whether this acceptor id belongs to the voter set (rule 1)."""
+    """Return whether this acceptor id belongs to the voter set."""
     return voter_set is not None and acceptor in voter_set.acceptors.values()
 
 
 def is_first(number: int) -> bool:
-    """Return whether this is the initial voter set or one formed by a rescue. Such a set inherits no values (rule 5)."""
+    """Return whether this is the initial voter set or one formed by a rescue. Such a set inherits no values."""
     return number == 1 or number % ERA == 0
 
 
 def is_retired_era(number: int, newest: VoterSet | None) -> bool:
-    """Return whether a rescue happened between voter set `number` and `newest`. The older set then may not vote (rule 5)."""
+    """Return whether a rescue happened between voter set `number` and `newest`. The older set then may not vote."""
     return newest is not None and number // ERA < newest.number // ERA
 
 
 def rescued(number: int, acceptors: Mapping[str, str]) -> VoterSet:
-    """Return the voter set that replaces voter set `number` in a quorum rescue. It consists of `acceptors` (rule 5)."""
+    """Return the voter set that replaces voter set `number` in a quorum rescue. It consists of `acceptors`."""
     return following(VoterSet((number // ERA + 1) * ERA - 1, {}), acceptors)
 
 

@@ -1,14 +1,15 @@
-"""Decides whether the ends of several logs form a *cut*: a state that a power cut could have left. Pure. Rules:
+"""Decides whether the ends of several logs form a *cut*: a state that a power cut could have left. Pure.
 
-1. A backup asks every writer to *hold* back new frames, and learns the last frame that each has proposed. Only when all have
-   responded does it end the holds, and learn the last frame that each has committed. Call the moment between these steps T.
-2. No end may include records that were proposed after its hold began. So everything in the cut was proposed before T. A hold
-   only makes this likely: it is a lease, and may expire early without harm.
-3. Each writer must show, after T, that it has no successor yet. So everything that was committed before T is in the cut.
+- *Holds.* A backup asks every writer to *hold* back new frames, and learns the last frame that each has proposed. Only when all
+  have responded does it end the holds, and learn the last frame that each has committed. Call the moment between these steps T.
+- *Nothing later.* No end may include records that were proposed after its hold began. So everything in the cut was proposed
+  before T. A hold only makes this likely: it is a lease, and may expire early without harm.
+- *Nothing missing.* Each writer must show, after T, that it has no successor yet. So everything that was committed before T is
+  in the cut.
 
-A frame becomes visible only when it is committed. The cause of an effect in the cut was therefore committed before T, and is
-in the cut too, whichever program connected the two. No rule compares clocks, and none waits for a commit, which full stores
-would refuse.
+A frame becomes visible only when it is committed. The cause of an effect in the cut was therefore committed before T, and is in
+the cut too, whichever program connected the two. No rule compares clocks, and none waits for a commit, which full stores would
+refuse.
 """
 
 from collections.abc import Mapping
@@ -27,10 +28,10 @@ class HoldEnd(NamedTuple):
 
 
 def overrun_logs(proposed: Mapping[int, int], ends: Mapping[int, HoldEnd]) -> list[int]:
-    """Return the logs that break rule 2. `proposed` has each log's last proposed frame when its hold began."""
+    """Return the logs that break *nothing later*. `proposed` has each log's last proposed frame when its hold began."""
     return [log for log, end in ends.items() if end.last_with_records > proposed[log]]
 
 
 def unconfirmed_logs(ends: Mapping[int, HoldEnd]) -> list[int]:
-    """Return the logs that break rule 3."""
+    """Return the logs that break *nothing missing*."""
     return [log for log, end in ends.items() if not end.is_confirmed]

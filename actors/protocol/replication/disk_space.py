@@ -1,16 +1,16 @@
-"""Decides when a store counts as full, how large its reserve is, and what its writers may still send. Pure. Rules:
+"""Decides when a store counts as full, how large its reserve is, and what its writers may still send. Pure.
 
-1. A store keeps a *reserve* for what freeing space needs: the frames in flight, the records that remove messages, the metadata,
-   and the new version of one segment. The reserve grows with the journal, so an empty store has a small one.
-2. A store is *full* while less than a margin is free beyond its reserve. It stays full until twice the margin is free. The
-   stores on one disk therefore become full together.
-3. A full store still takes frames. Its writers admit nothing that adds content, so their frames only free space.
-4. As space runs out, a store narrows its *window*: the bytes that each writer may have in flight, and may have queued. What is
-   under way when the store becomes full then fits into the reserve. The stores on one disk divide its free space for that.
-5. A full replica is replaced only by a store with room for its share of the data. Any other store would become full during
-   its backfill, and a store with an incomplete log cannot free space. A store on the same disk never has room, whatever its
-   latest report says.
-6. Inodes have a reserve and a margin too, because a disk without them takes no new segment, however many bytes are free.
+- A store keeps a *reserve* for what freeing space needs: the frames in flight, the records that remove messages, the metadata,
+  and the new version of one segment. The reserve grows with the journal, so an empty store has a small one.
+- A store is *full* while less than a margin is free beyond its reserve. It stays full until twice the margin is free. The
+  stores on one disk therefore become full together.
+- A full store still takes frames. Its writers admit nothing that adds content, so their frames only free space.
+- As space runs out, a store narrows its *window*: the bytes that each writer may have in flight, and may have queued. What is
+  under way when the store becomes full then fits into the reserve. The stores on one disk divide its free space for that.
+- *Room.* A full replica is replaced only by a store with room for its share of the data. Any other store would become full
+  during its backfill, and a store with an incomplete log cannot free space. A store on the same disk never has room, whatever
+  its latest report says.
+- Inodes have a reserve and a margin too, because a disk without them takes no new segment, however many bytes are free.
 """
 
 import re
@@ -70,28 +70,28 @@ def _in_flight_bytes(total_bytes: int, logs: int) -> int:
 
 
 def reserve_bytes(total_bytes: int, segment_bytes: int, used_bytes: int, logs: int) -> int:
-    """Return the size of the reserve of a store whose journal has `used_bytes` of `logs` logs (rule 1)."""
+    """Return the size of the reserve of a store whose journal has `used_bytes` of `logs` logs."""
     return METADATA_BYTES + min(used_bytes, segment_bytes + _in_flight_bytes(total_bytes, logs)) // MIB * MIB
 
 
 def margin_bytes(total_bytes: int) -> int:
-    """Return the margin on a disk of this size (rule 2)."""
+    """Return the margin on a disk of this size."""
     return min(max(MARGIN_BYTES_MIN, total_bytes // 64), MARGIN_BYTES_MAX, total_bytes // 8)
 
 
 def is_full(usage: DiskUsage, *, was_full: bool) -> bool:
-    """Apply rule 2."""
+    """Return whether the store is full, which it stays until twice the margin is free."""
     margin = margin_bytes(usage.total_bytes)
     return usage.free_bytes < (2 * margin if was_full else margin)
 
 
 def lacks_inodes(free_inodes: int | None, *, was_full: bool) -> bool:
-    """Apply rule 6."""
+    """Return whether the store counts as full for lack of inodes."""
     return free_inodes is not None and free_inodes < (2 * MARGIN_INODES if was_full else MARGIN_INODES)
 
 
 def window_bytes(usage: DiskUsage, logs: int) -> int:
-    """Return each writer's window (rule 4). It is a power of two, so that it seldom changes."""
+    """Return each writer's window. It is a power of two, so that it seldom changes."""
     room = max(0, usage.free_bytes) // max(1, len(usage.stores)) + _in_flight_bytes(usage.total_bytes, logs)
     share = min(max(WINDOW_BYTES_MIN, room // max(1, logs) // (BACKLOG_WINDOWS + 1)), WINDOW_BYTES_MAX)
     return 1 << (share.bit_length() - 1)
@@ -100,7 +100,7 @@ def window_bytes(usage: DiskUsage, logs: int) -> int:
 def stores_without_room(
     reports: Mapping[str, SpaceReport], replicas: Collection[str], disks: Mapping[str, str] | None = None
 ) -> frozenset[str]:
-    """Return the stores that should not be replicas: the full ones, and those that cannot replace a full replica (rule 5).
+    """Return the stores that should not be replicas: the full ones, and those that cannot replace a full replica (*room*).
 
     `disks` names each store's disk, where it is known.
     """

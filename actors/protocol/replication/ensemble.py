@@ -1,46 +1,45 @@
 """Chooses a partition's replicas (`members` in the code): the stores to which its frames are written.
 
-The set of replicas is the *ensemble*; ``log_writer`` carries out changes to it. Rules:
+The set of replicas is the *ensemble*; ``log_writer`` carries out changes to it.
 
-1. A spare store replaces a replica that is lost, full or persistently slow. The writer waits for a replica that has not
-   connected yet.
-2. If most replicas (and at least two) are unreachable, the writer is probably isolated itself, so it changes nothing. A replica
-   does not count as unreachable if a new store has taken its name, because that replica can never return.
-3. Without a spare store, the partition waits. If `min_copies` is below `copies`, it continues with fewer replicas until a spare
-   store is available. A frozen store then counts as lost, but a replica that is merely slow stays.
-4. The partition record divides the log into ranges of frames (`Range`), each with its own replicas. An ensemble change starts a
-   new range at the first frame not known to be committed. If the last range starts at that frame or later, the new range
-   replaces it.
-5. Two ranges are merged when every replica of the newer range holds the log from the older range's first frame onward.
-6. A draining store is replaced by any spare store, and never becomes a replica.
-7. Replicas are on different machines if possible, so a spare store on a machine without a replica is preferred. Once such a
-   store has been connected for a while, it replaces a replica that shares a machine with another replica. Among
-   machines without a replica, one in a zone without a replica is preferred.
-8. If there are more replicas than `copies`, the least useful are removed: first those that are disconnected, slow or draining,
-   then those that lack older frames, then those that share a machine, and then those that share a zone.
-9. A log with several replicas never goes back to one copy. Options that ask for that date from before the system got more
-   copies, so the writer changes nothing until it has the current ones.
+- *Replacing.* A spare store replaces a replica that is lost, full or persistently slow. The writer waits for a replica that has
+  not connected yet.
+- *Isolation.* If most replicas (and at least two) are unreachable, the writer is probably isolated itself, so it changes
+  nothing. A replica does not count as unreachable if a new store has taken its name, because that replica can never return.
+- *No spare.* Without a spare store, the partition waits. If `min_copies` is below `copies`, it continues with fewer replicas
+  until a spare store is available. A frozen store then counts as lost, but a replica that is merely slow stays.
+- *Ranges.* The partition record divides the log into ranges of frames (`Range`), each with its own replicas. An ensemble change
+  starts a new range at the first frame not known to be committed. If the last range starts at that frame or later, the new
+  range replaces it.
+- *Merging.* Two ranges are merged when every replica of the newer range holds the log from the older range's first frame
+  onward.
+- *Draining.* A draining store is replaced by any spare store, and never becomes a replica.
+- *Spreading.* Replicas are on different machines if possible, so a spare store on a machine without a replica is preferred.
+  Once such a store has been connected for a while, it replaces a replica that shares a machine with another replica. Among
+  machines without a replica, one in a zone without a replica is preferred.
+- *Surplus.* If there are more replicas than `copies`, the least useful are removed: first those that are disconnected, slow or
+  draining, then those that lack older frames, then those that share a machine, and then those that share a zone.
+- *Never one copy.* A log with several replicas never goes back to one copy. Options that ask for that date from before the
+  system got more copies, so the writer changes nothing until it has the current ones.
 
-Moves a healthy replica to another store, without ever lowering the number of whole copies. Rules:
+A *move* takes a healthy replica to another store, without ever lowering the number of whole copies. A log with one copy does
+not move, because it could not return to one replica.
 
-1. A move is two ensemble changes. The first adds the target as an extra replica. The second removes the source, once all other
-   replicas hold the whole log.
-2. A move is abandoned if the target or any replica is lost, slow or draining, or if the number of copies changes. A new writer
-   does not know its predecessor's move. In each case, ``ensemble`` removes the extra replica.
-3. A log with one copy does not move, because it could not return to one replica (``ensemble``, rule 9).
+- A move is two ensemble changes. The first adds the target as an extra replica. The second removes the source, once all other
+  replicas hold the whole log.
+- A move is abandoned if the target or any replica is lost, slow or draining, or if the number of copies changes. A new writer
+  does not know its predecessor's move. In each case, the extra replica is removed as *surplus*.
 
-Detects replicas that block a writer's commits, such as those on a machine that has lost power.
+A replica may also block commits, as one on a machine without power does. (``slow_disks`` detects those that respond late.)
 
-Pure. ``slow_disks`` detects the replicas that respond, but late. Rules:
-
-1. A replica has *stalled* if it ignores the fence, or is behind the others and confirms nothing, for `patience_ms`.
-2. `patience_ms` is `member_lag_ms` while commits are fast. Where recent commits were slow, because of overload or slow disks,
-   it is `WAITS_TOLERATED` times the longest of them, up to `PATIENCE_FACTOR_MAX` times `member_lag_ms`.
-3. A replica that confirms frames is *trailing* once it has stayed a whole tick behind the others for `TRAILING_MS`. This finds
-   a slow network link.
-4. Both marks expire. If they were permanent, the partition would run out of spare stores.
-5. A store that has not joined in time has stalled too. While commits are blocked, it counts as silent even after its mark has
-   expired, or the writer could try several frozen spare stores in turn forever.
+- A replica has *stalled* if it ignores the fence, or is behind the others and confirms nothing, for `patience_ms`.
+- `patience_ms` is `member_lag_ms` while commits are fast. Where recent commits were slow, because of overload or slow disks, it
+  is `WAITS_TOLERATED` times the longest of them, up to `PATIENCE_FACTOR_MAX` times `member_lag_ms`.
+- A replica that confirms frames is *trailing* once it has stayed a whole tick behind the others for `TRAILING_MS`. This finds a
+  slow network link.
+- Both marks expire. If they were permanent, the partition would run out of spare stores.
+- A store that has not joined in time has stalled too. While commits are blocked, it counts as silent even after its mark has
+  expired, or the writer could try several frozen spare stores in turn forever.
 """
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
@@ -142,18 +141,18 @@ class _ReplicaChoice:
         self._spares = [one for key, one in up.items() if key not in unusable and one.name not in options.leaving]
 
     def failed_replicas(self) -> set[str]:
-        """Return the keys of the replicas that must leave in any case (rule 1)."""
+        """Return the keys of the replicas that must leave in any case."""
         return {member.key for member in self._members if member.key in self._failed}
 
     def replaceable_replicas(self) -> set[str]:
-        """Return the keys of as many slow or draining replicas as stores that are not slow can replace (rules 1 and 6)."""
+        """Return the keys of as many slow or draining replicas as stores that are not slow can replace."""
         missing = max(0, self._options.copies - len(self._members))
         replacements = sum(spare.key not in self._slow for spare in self._spares) - missing
         unwanted = [member.key for member in self._members if self._is_unwanted(member)]
         return set(unwanted[: max(0, replacements)])
 
     def colocated_replica(self, settled: Collection[str]) -> set[str]:
-        """Return the key of one replica that shares its machine with another, if a spare is on an unused machine (rule 7)."""
+        """Return the key of one replica that shares its machine with another, if a spare is on an unused machine."""
         if len(self._members) != self._options.copies:
             return set()
         free = {self._machine_of(one.key) for one in self._spares if one.key in settled and one.key not in self._slow}
@@ -163,7 +162,7 @@ class _ReplicaChoice:
         return set(shared[-1:])
 
     def without_surplus(self, replicas: list[Replica], partial: Collection[str]) -> list[Replica]:
-        """Remove the least useful replicas until at most `copies` are left (rule 8)."""
+        """Remove the least useful replicas until at most `copies` are left (*surplus*)."""
         left = [*replicas]
 
         def usefulness(member: Replica) -> tuple[bool, bool, int, int, int]:
@@ -226,7 +225,7 @@ def is_replaced(member: Replica, up: Mapping[str, Replica]) -> bool:
 
 
 def with_range(ranges: tuple[Range, ...], first: int, members: tuple[Replica, ...]) -> tuple[Range, ...]:
-    """Return the log's frame ranges after an ensemble change that makes `members` the replicas from frame `first` (rule 4)."""
+    """Return the log's frame ranges after an ensemble change that makes `members` the replicas from frame `first`."""
     last = ranges[-1]
     if last.first >= first:
         return (*ranges[:-1], Range(last.first, members))
@@ -234,12 +233,12 @@ def with_range(ranges: tuple[Range, ...], first: int, members: tuple[Replica, ..
 
 
 def merged(ranges: tuple[Range, ...]) -> tuple[Range, ...]:
-    """Merge the log's last two frame ranges into one range with the newer range's replicas (rule 5)."""
+    """Merge the log's last two frame ranges into one range with the newer range's replicas."""
     return (*ranges[:-2], Range(ranges[-2].first, ranges[-1].members))
 
 
 def unreachable_replicas_max(members: int) -> int:
-    """Return how many replicas may be unreachable before the writer assumes that it is isolated itself (rule 2)."""
+    """Return how many replicas may be unreachable before the writer assumes that it is isolated itself."""
     return max(1, members // 2)
 
 
@@ -300,7 +299,7 @@ class StallDetector:
 
     @property
     def patience_ms(self) -> int:
-        """How long a store may currently block commits (rule 2)."""
+        """How long a store may currently block commits."""
         least_ms = self._limits.member_lag_ms
         return min(max(least_ms, WAITS_TOLERATED * max(self._longest_ms.values(), default=0)), PATIENCE_FACTOR_MAX * least_ms)
 

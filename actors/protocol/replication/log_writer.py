@@ -1,27 +1,31 @@
 """The writer of a partition's log: sends each frame to all replicas, commits frames in order, and changes the ensemble.
 
-Pure. A `LogWriter` lives for one epoch and starts where ``takeover`` ends. Stores are identified by key. Rules:
+Pure. A `LogWriter` lives for one epoch and starts where ``takeover`` ends. Stores are identified by key.
 
-1. A frame is committed when every replica has confirmed its index and CRC in this epoch. Commits happen in order. While a
-   compare-and-set of the partition record is in flight, both the old and the new replicas must confirm (BookKeeper #1591).
-2. A frame's bytes never change and a frame is never withdrawn: a replica that reconnects is sent the same frame again.
-3. At most `frames_in_flight_max` frames are uncommitted.
-4. A store becomes a replica in steps (``ensemble`` chooses the store). First, the store joins and receives every new frame.
-   When it holds all frames that an earlier epoch may have committed (`open_at`), commits start to wait for it too. When it
-   holds all committed frames, a compare-and-set records the new ensemble. The new replica therefore has every frame since its
-   join, and a takeover can rely on that replica alone.
-5. A writer that learns of a newer writer stops and never resumes (one process, one epoch).
-6. A writer that inherits uncommitted frames appends an empty frame of its own epoch (`open_at`), and commits them all together.
-   It accepts nothing new until then. A later takeover can therefore trust the log whose last frame has the highest (epoch,
-   index), even if all stores have lost data. Without the empty frame, an uncommitted frame could win over a committed frame
-   that has the same index but an older epoch (`tests/model`).
-7. When the log is idle, one empty frame notifies the stores of the last commit (`committed_upto`), so that they can serve the
-   committed frames.
-8. A divided log must keep its `ending` (``format.inherited_frames``). So in a sealed log, the frame of rule 6 repeats the seal.
-   A child that is still copying gets no such frame: its frames' contents do not depend on their writer.
-9. A healthy replica leaves only after its successor holds the whole log (``ensemble``), unless its store is draining.
-10. A store is *released*, and deletes its frames, only while the confirmed record does not name it, no change is under way, and
-    all replicas hold the whole log. A release is a numbered JOIN, so it cannot undo a later JOIN by this or a newer writer.
+- *Commits.* A frame is committed when every replica has confirmed its index and CRC in this epoch. Commits happen in order.
+  While a compare-and-set of the partition record is in flight, both the old and the new replicas must confirm (BookKeeper
+  #1591).
+- *Fixed frames.* A frame's bytes never change and a frame is never withdrawn: a replica that reconnects is sent the same frame
+  again.
+- *Window.* At most `frames_in_flight_max` frames are uncommitted.
+- *Joining.* A store becomes a replica in steps (``ensemble`` chooses the store). First, the store joins and receives every new
+  frame. When it holds all frames that an earlier epoch may have committed (`open_at`), commits start to wait for it too. When
+  it holds all committed frames, a compare-and-set records the new ensemble. The new replica therefore has every frame since its
+  join, and a takeover can rely on that replica alone.
+- *One epoch.* A writer that learns of a newer writer stops and never resumes (one process, one epoch).
+- *Tail first.* A writer that inherits uncommitted frames appends an empty frame of its own epoch (`open_at`), and commits them
+  all together. It accepts nothing new until then. A later takeover can therefore trust the log whose last frame has the highest
+  (epoch, index), even if all stores have lost data. Without the empty frame, an uncommitted frame could win over a committed
+  frame that has the same index but an older epoch (`tests/model`).
+- *Idle logs.* When the log is idle, one empty frame notifies the stores of the last commit (`committed_upto`), so that they can
+  serve the committed frames.
+- *Divided logs.* A divided log must keep its `ending` (``format.inherited_frames``). So in a sealed log, the empty frame after
+  the tail repeats the seal. A child that is still copying gets no such frame: its frames' contents do not depend on their
+  writer.
+- *Moves.* A healthy replica leaves only after its successor holds the whole log (``ensemble``), unless its store is draining.
+- *Releases.* A store is *released*, and deletes its frames, only while the confirmed record does not name it, no change is
+  under way, and all replicas hold the whole log. A release is a numbered JOIN, so it cannot undo a later JOIN by this or a
+  newer writer.
 
 The per-frame steps `propose` and `stored` are separate methods with plain arguments and results. Going through the events and
 effects of `handle` would cost 6.6 µs per frame instead of 3.0.
@@ -474,7 +478,7 @@ class LogWriter:
         return self._consider()
 
     def _on_release(self, name: str) -> list[Effect]:
-        """Have a former replica delete its frames, if that is safe now (rule 10)."""
+        """Have a former replica delete its frames, if that is safe now (*releases*)."""
         store = next((one for one in self._up.values() if one.name == name), None)
         if store is None or not self._can_do_without(store):
             return []
@@ -516,7 +520,7 @@ class LogWriter:
         return [*self._send_from(store, match), *self.go_on()]
 
     def go_on(self) -> list[Effect]:
-        """Advance the ensemble change if the joined stores have caught up far enough (rule 4)."""
+        """Advance the ensemble change if the joined stores have caught up far enough (*joining*)."""
         change = self._change
         if change is None or change.record is not None:
             return []

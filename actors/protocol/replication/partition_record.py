@@ -1,10 +1,10 @@
-"""A partition's record in the register: its current writer, and which stores hold which part of its log. Rules:
+"""A partition's record in the register: its current writer, and which stores hold which part of its log.
 
-1. A replica is identified by (store, incarnation); its name serves only to find the store.
-2. The record divides the log into ranges of frames, each with its own replicas. The first range starts at frame 1, and each
-   range ends where the next begins. The last range is open-ended.
-3. The record does not say where the log ends. Only the replicas of the last range know that.
-4. A record is decoded completely, or `ProtocolError` is raised.
+- A replica is identified by (store, incarnation); its name serves only to find the store.
+- The record divides the log into ranges of frames, each with its own replicas. The first range starts at frame 1, and each
+  range ends where the next begins. The last range is open-ended.
+- The record does not say where the log ends. Only the replicas of the last range know that.
+- A record is decoded completely, or `ProtocolError` is raised.
 """
 
 from itertools import pairwise

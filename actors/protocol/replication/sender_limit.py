@@ -1,11 +1,11 @@
 """Limits the rate of a partition's heaviest senders while a replica's background work is behind. Pure: the time is passed in.
 
-1. One limit applies to each connection. While a replica is behind, each review lowers it to half the rate of the heaviest
-   connection. So a connection that sends less than half as much never waits.
-2. The limit is not lowered while all connections together send less than `TOTAL_BYTES_PER_S_MIN`, nor below
-   `BYTES_PER_S_MIN`. So sending continues even if the replica never catches up.
-3. While no replica is behind, each review doubles the limit. It ends when no connection comes near it.
-4. A connection waits at most `WAIT_S_MAX` at a time, so that it is not taken for dead.
+- One limit applies to each connection. While a replica is behind, each review lowers it to half the rate of the heaviest
+  connection. So a connection that sends less than half as much never waits.
+- The limit is not lowered while all connections together send less than `TOTAL_BYTES_PER_S_MIN`, nor below `BYTES_PER_S_MIN`.
+  So sending continues even if the replica never catches up.
+- While no replica is behind, each review doubles the limit. It ends when no connection comes near it.
+- A connection waits at most `WAIT_S_MAX` at a time, so that it is not taken for dead.
 """
 
 from collections import Counter

@@ -1,16 +1,16 @@
 """Decides which stores have a persistently slow disk.
 
 Pure. Each store keeps its own `DiskHistory`, so the evidence outlives any writer. Each writer compares the stores' reports in
-its `SlowDisks`. Rules:
+its `SlowDisks`.
 
-1. A *sample* is the mean duration of a store's synced writes over about a second. Its *net* duration leaves out what the size
-   of the writes and a busy processor explain. Only net durations count against a store, and only full durations in its favour.
-2. A sample that was taken during a backfill is no evidence against the store.
-3. A duration is *excessive* if it is over `SLOWDOWN` times that of the fastest other replica, plus `MARGIN_US`.
-4. A store is slow once `SLOW_SAMPLES` of its last `SAMPLES` samples are excessive. It stays slow until its median is down to
-   half of that limit.
-5. A disk may be slow only under load. So a store that is found slow again stays slow for a time that doubles with each relapse.
-6. One excessive sample makes a store a *suspect*. A suspect does not become a replica, but it is not replaced either.
+- A *sample* is the mean duration of a store's synced writes over about a second. Its *net* duration leaves out what the size of
+  the writes and a busy processor explain. Only net durations count against a store, and only full durations in its favour.
+- A sample that was taken during a backfill is no evidence against the store.
+- A duration is *excessive* if it is over `SLOWDOWN` times that of the fastest other replica, plus `MARGIN_US`.
+- A store is slow once `SLOW_SAMPLES` of its last `SAMPLES` samples are excessive. It stays slow until its median is down to
+  half of that limit.
+- A disk may be slow only under load. So a store that is found slow again stays slow for a time that doubles with each relapse.
+- One excessive sample makes a store a *suspect*. A suspect does not become a replica, but it is not replaced either.
 """
 
 from collections import deque

@@ -1,6 +1,6 @@
 """The protocol by which a new writer takes over a partition from its predecessor.
 
-The *tail* is the frames at the end of the log that may or may not be committed. Rules:
+The *tail* is the frames at the end of the log that may or may not be committed.
 
 1. Each attempt to take over has a new writer UUID. Its epoch is above any epoch in the partition record or on the stores. A
    failed attempt is never resumed.
@@ -161,7 +161,7 @@ class Takeover:
         self._record: PartitionRecord | None = None
         self._heard: dict[str, HeartbeatReportEvent] = {}
         self._answers: dict[str, FenceResponse] = {}
-        self._filled: set[str] = set()  # stores whose uncommitted frames were backfilled from other stores (rule 4)
+        self._filled: set[str] = set()  # stores whose uncommitted frames were backfilled from other stores
         self._now_ms = self._since_ms = 0
         self._source = ""  # the store whose uncommitted frames were chosen as the end of the log
         self._silent: dict[str, int] = {}  # connected but unresponsive replicas: {key: since when, in ms}
@@ -286,7 +286,7 @@ class Takeover:
         return 0 <= heard.silent_ms < max(self._limits.writer_silent_ms, heard.patience_ms) and heard.epoch > 0
 
     def _claim_if_silent(self) -> list[Effect]:
-        """Claim the partition if no replica reports a recent heartbeat from the current writer (rule 2).
+        """Claim the partition if no replica reports a recent heartbeat from the current writer.
 
         The claim waits until two of these three conditions hold: most replicas have reported, all reachable replicas have
         reported, and the wait for reports has timed out.

@@ -3,20 +3,15 @@
 Each number is stored once, permanently. If two clients use the same number, one is refused.
 
 A WRITE has at most one run for each sender and session, and is answered when all its messages have an outcome. A run counts as
-refused if any of its messages is refused, and as a duplicate if any was stored before.
+refused if any of its messages is refused, and as a duplicate if any was stored before. A refusal carries the next expected
+number, so that the sender can continue.
 
 A run of one message may have a random *write id*, which is stored as its idempotency key, so readers never see it. If its
 number is taken, it is a duplicate only if the session has that key. Otherwise it is refused, whatever its body.
 
-Compares retries with the log's records for the same numbers, so that each message is stored exactly once. Pure.
-
-A retry with the same body gets the original's seq, and so does one whose original was trimmed, which leaves no body to compare.
-A retry with another body is refused permanently. A conditional write is also refused if another call has taken its number
-(``conditional_writes``). If no store could be read, the retry is refused temporarily.
-
-The texts of refusals, and the refusals of written runs.
-
-The refusal of a run carries the next expected number, so that the sender can continue.
+Any retry, also one of a stream, is compared with the log's record for its number. With the same body it gets the original's
+seq, and so it does if the original was trimmed, which leaves no body to compare. With another body it is refused permanently.
+If no store could be read, it is refused temporarily.
 """
 
 from collections.abc import Callable, Iterable, Sequence

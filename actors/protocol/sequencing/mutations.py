@@ -1,25 +1,24 @@
 """Decides mutations (`Mutation`): requests that change a session. The caller numbers each one, and gets one response. Pure.
 
-Gateways forward HTTP requests as mutations, so a gateway needs no state. Rules, in the order in which they are applied:
+Gateways forward HTTP requests as mutations, so a gateway needs no state. These rules apply in order:
 
-1. A session *exists* if it has been created or received messages since its last deletion. Each deletion starts a new *life*. A
-   producer has separate numbers in each life, so each of its mutations names a life.
-2. A mutation's number is epoch · 2³² + count + 1. The epoch is chosen by the producer, and is unrelated to the writer's epoch.
-   The count is the number of earlier mutations in that epoch. A sender may jump to the first number of a later epoch; earlier
-   epochs become *stale*.
-3. In the sender's current epoch, any number up to its last number is a duplicate, regardless of the session's current state.
-4. A mutation with a content type needs an existing session, whose content type must be the same or unset. A closed session
-   accepts no new body.
-5. A number that would leave a gap is refused, and so is a mutation whose `if_head` is not the session's last seq. For an
-   APPEND, an `if_head` of 0 also matches a session whose messages are all deleted.
-6. A refused mutation consumes no number. An applied mutation consumes its number even if it appends no message, so it is
-   applied only once (G5).
-7. A mutation's records share one frame. The response, even a refusal, waits until all the session's records are committed
-   (G1, G8).
-8. An APPEND with a `batch` is logged as one ordinary run, which is never split across frames (G19). The batch takes the first
-   numbers of a new producer epoch, one for each message.
-9. A DELETE with a `seq` below the last seq is *partial*: it deletes the messages up to `seq`, and ignores `if_head`. The life
-   continues, so that the retries of later messages are still recognized.
+- A session *exists* if it has been created or received messages since its last deletion. Each deletion starts a new *life*. A
+  producer has separate numbers in each life, so each of its mutations names a life.
+- A mutation's number is epoch · 2³² + count + 1. The epoch is chosen by the producer, and is unrelated to the writer's epoch.
+  The count is the number of earlier mutations in that epoch. A sender may jump to the first number of a later epoch; earlier
+  epochs become *stale*.
+- In the sender's current epoch, any number up to its last number is a duplicate, regardless of the session's current state.
+- A mutation with a content type needs an existing session, whose content type must be the same or unset. A closed session
+  accepts no new body.
+- A number that would leave a gap is refused, and so is a mutation whose `if_head` is not the session's last seq. For an APPEND,
+  an `if_head` of 0 also matches a session whose messages are all deleted.
+- A refused mutation consumes no number. An applied mutation consumes its number even if it appends no message, so it is applied
+  only once.
+- A mutation's records share one frame. The response, even a refusal, waits until all the session's records are committed.
+- An APPEND with a `batch` is logged as one ordinary run, which is never split across frames. The batch takes the first numbers
+  of a new producer epoch, one for each message.
+- A DELETE with a `seq` below the last seq is *partial*: it deletes the messages up to `seq`, and ignores `if_head`. The life
+  continues, so that the retries of later messages are still recognized.
 """
 
 from collections.abc import Sequence
@@ -70,7 +69,7 @@ class Mutation(NamedTuple):
     closes: bool = False
     life: int = ANY
     if_head: int = ANY
-    seq: int = 0  # the message to replace, or the last message to delete (rule 9)
+    seq: int = 0  # the message to replace, or the last message to delete
     of_anyone: bool = False  # True if the replaced message may belong to another sender.
     headers: bytes = b""  # The packed headers of an appended message.
     batch: Sequence[tuple[bytes, bytes]] = ()  # Each message's body and packed headers, instead of `body` and `headers`
@@ -148,7 +147,7 @@ class MutationResult(NamedTuple):
 
     @property
     def exists(self) -> bool:
-        """True if the session exists (rule 1)."""
+        """True if the session exists."""
         return self.properties.exists_at(self.head)
 
 

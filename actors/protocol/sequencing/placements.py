@@ -2,20 +2,20 @@
 
 Each placement has a *marker*, which is a fingerprint of the session's imported input up to the placement's last message. The
 marker is logged as a sender id, because the log keeps senders permanently. A logged marker therefore proves that this input was
-imported, even after the messages are trimmed. Rules, in the order in which they are applied:
+imported, even after the messages are trimmed. These rules apply in order:
 
-1. If the session has the marker, the outcome is DONE and nothing is logged. A placement with neither messages nor an `Origin`
-   is a *probe*: it gets MISSING if the session lacks the marker.
-2. A placement is refused if the session does not end at the seq `after`, or if it would add seqs to a session that stays
-   closed. A message is stored only at the seq that the placement gives it.
-3. The first placement of a session may start at any seq, and so may one with an origin. One record accounts for the skipped
-   seqs, and everything before them counts as trimmed.
-4. Before its messages, a placement merges its origin's properties into the session's (`merged`). Nothing is ever taken back, so
-   an older origin changes nothing. The revision becomes at least the origin's, so that a reader who continues after a revision
-   of that system misses no edit.
-5. Each message gets its sender's next number. A message without a body is logged as erased. A message that keeps the sender id
-   of `Client.write` is marked as imported (``headers``).
-6. All records share one frame, and the response waits until that frame is committed, as for a mutation.
+- If the session has the marker, the outcome is DONE and nothing is logged. A placement with neither messages nor an `Origin` is
+  a *probe*: it gets MISSING if the session lacks the marker.
+- A placement is refused if the session does not end at the seq `after`, or if it would add seqs to a session that stays closed.
+  A message is stored only at the seq that the placement gives it.
+- The first placement of a session may start at any seq, and so may one with an origin. One record accounts for the skipped
+  seqs, and everything before them counts as trimmed.
+- Before its messages, a placement merges its origin's properties into the session's (`merged`). Nothing is ever taken back, so
+  an older origin changes nothing. The revision becomes at least the origin's, so that a reader who continues after a revision
+  of that system misses no edit.
+- Each message gets its sender's next number. A message without a body is logged as erased. A message that keeps the sender id
+  of `Client.write` is marked as imported (``headers``).
+- All records share one frame, and the response waits until that frame is committed, as for a mutation.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
@@ -89,7 +89,7 @@ class Placement(NamedTuple):
 
     @property
     def is_probe(self) -> bool:
-        """Whether it only asks for its marker (rule 1)."""
+        """Whether it only asks for its marker."""
         return not self.messages and self.origin is None
 
     @property
@@ -211,7 +211,7 @@ def records_of_messages(
 
 
 def merged(ours: Properties, theirs: Properties, head: int) -> Properties:
-    """Return the properties of a session that ends at `head`, after it has taken those of its origin (rule 4)."""
+    """Return the properties of a session that ends at `head`, after it has taken those of its origin."""
     if theirs.life > ours.life and theirs.after >= head:
         new = theirs._replace(revision=ours.revision)
     else:
@@ -222,7 +222,7 @@ def merged(ours: Properties, theirs: Properties, head: int) -> Properties:
 
 
 def _records_before_messages(placement: Placement, ours: Properties, now_us: int) -> tuple[list[tuple[Any, ...]], Properties]:
-    """Return the records of the marker, the skipped seqs and the origin (rules 3 and 4), and the resulting properties."""
+    """Return the records of the marker, the skipped seqs and the origin, and the resulting properties."""
     session, marker, head, first_seq, _, origin = placement
     new = ours if origin is None else merged(ours, origin.properties, head)
     skipped = first_seq - 1 - head

@@ -1,16 +1,16 @@
-"""What a SessionActor or a gateway enforces when a token with rights writes to a durable actor. Pure. Rules:
+"""What a SessionActor or a gateway enforces when a token with rights writes to a durable actor. Pure.
 
-1. Each call of such a *restricted* caller is stored with a header, the *mark*. The caller cannot prevent that, and the worker
-   decides by it. The headers of calls are not compared, so a repeat is recognized whether or not it was marked before.
-2. A call is recognized by its form alone. So it is also marked if it is stored before its class is deployed.
-3. Mutations are not marked. No caller stores a call as a mutation, so the worker treats each such call as restricted.
-4. A restricted caller cannot call under a name of the form `@GROUP/SESSION`, which is that of an actor or a handler.
-5. If a restricted caller uses an idempotency key first, the key is stored in a form that depends on the sender's name. Only
-   calls under that name find it. The keys of unrestricted callers are stored as they are, and all callers find them.
-6. A new call with a key, of any caller, is stored with a header that identifies this *use* of the key (``handlers.keys``). It
-   is a digest of the key's stored form and of the seq of its previous use. So a restored system gives a repeat of a lost call
-   the same one, while a call that reuses an expired key gets another. A restricted caller cannot supply that header.
-7. Restricted callers reach only *exposed* methods. The exception is the system's owner, whose gateway gives the mark a value.
+- Each call of such a *restricted* caller is stored with a header, the *mark*. The caller cannot prevent that, and the worker
+  decides by it. The headers of calls are not compared, so a repeat is recognized whether or not it was marked before.
+- A call is recognized by its form alone. So it is also marked if it is stored before its class is deployed.
+- Mutations are not marked. No caller stores a call as a mutation, so the worker treats each such call as restricted.
+- A restricted caller cannot call under a name of the form `@GROUP/SESSION`, which is that of an actor or a handler.
+- If a restricted caller uses an idempotency key first, the key is stored in a form that depends on the sender's name. Only
+  calls under that name find it. The keys of unrestricted callers are stored as they are, and all callers find them.
+- A new call with a key, of any caller, is stored with a header that identifies this *use* of the key (``handlers.keys``). It is
+  a digest of the key's stored form and of the seq of its previous use. So a restored system gives a repeat of a lost call the
+  same one, while a call that reuses an expired key gets another. A restricted caller cannot supply that header.
+- Restricted callers reach only *exposed* methods. The exception is the system's owner, whose gateway gives the mark a value.
 """
 
 import re
@@ -43,7 +43,7 @@ _AWAITED_STARTS: Final = b"\x96\x01", b"\x95\x01"
 
 
 def is_call(session: str, body: bytes) -> bool:
-    """Return whether a worker might read this message as a call (rule 2). ``trilogue.client.calls`` defines the format."""
+    """Return whether a worker might read this message as a call. ``trilogue.client.calls`` defines the format."""
     return "/" in session and _CALL_START.match(body) is not None
 
 
@@ -63,7 +63,7 @@ def only_calls_text(session: str) -> str:
 
 
 def name_refusal(sender: str) -> str:
-    """Return why a restricted caller may not call under this name (rule 4), or "" if it may."""
+    """Return why a restricted caller may not call under this name, or "" if it may."""
     if sender.startswith("@") and "/" in sender:
         return f"a token with rights may not call as {sender!r:.300}, because such names belong to actors: use another name"
     return ""
@@ -97,7 +97,7 @@ def with_marks(sessions: Iterable[str], bodies: list[bytes], headers: list[bytes
 
 
 def is_restricted(sender_id: str, packed: bytes) -> bool:
-    """Return whether a stored call with these packed headers is from a restricted caller (rules 1 and 3)."""
+    """Return whether a stored call with these packed headers is from a restricted caller."""
     return (packed != b"" and _MARK_ENTRY in packed) or has_epochs(sender_id)  # Even an empty search is slow.
 
 

@@ -1,17 +1,15 @@
-"""A Bloom filter of a partition's uncached sessions, which shows that a session is new without querying a store.
+"""Two Bloom filters, which show without a query to a store that a session is new, or that a key is unused. Pure.
 
-Pure. The filter gets the name of every session before the cache forgets it, and of every session from before the takeover.
-Those *inherited* names are read from a store in pages, one each time a few lookups have found new sessions, so a takeover does
-not wait for them. Until the last page has arrived, the filter cannot show that any session is new. Its size is fixed, so beyond
-a few million names, more new sessions need a lookup.
+`UncachedNames` gets the name of every session before the cache forgets it, and of every session from before the takeover. Those
+*inherited* names are read from a store in pages, one each time a few lookups have found new sessions, so a takeover does not
+wait for them. Until the last page has arrived, the filter cannot show that any session is new. Its size is fixed, so beyond a
+few million names, more new sessions need a lookup.
 
 Each name sets bits in only one word of the filter, so a check reads one number (Putze, Sanders & Singler, Cache-, Hash- and
 Space-Efficient Bloom Filters, 2007).
 
-A Bloom filter of the idempotency keys that sessions have used, but that are not in the cache. Pure.
-
-It shows that a new key is unused without a query to a store, also in a session with more keys than the cache holds. A full
-filter is emptied, which begins a new *round*. It excludes no key of a session that has added keys in an earlier round.
+`EvictedKeys` has the idempotency keys that sessions have used, but that are not in the cache. A full filter is emptied, which
+begins a new *round*. It excludes no key of a session that has added keys in an earlier round.
 
 Each key sets one bit in each of the eight words of one cache line. While a line has eight keys, about one new key in a million
 seems used. The filter uses Python's hash, so it must never be stored. Only the methods for many keys load numpy.

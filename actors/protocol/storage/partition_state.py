@@ -1,31 +1,31 @@
 """For one store and one partition, tracks which frames the store holds and which frame it may accept next.
 
-The running store and the journal scan share this code, so a replay reproduces the running store's state. Rules:
+The running store and the journal scan share this code, so a replay reproduces the running store's state.
 
-1. The *chain* is frames `base` … `last_index`, each carrying its predecessor's CRC; `base_prev` is the CRC of the frame before
-   the base. Below the base is a *hole*: a frame that was damaged or has not been copied here yet. Below the hole are *older*
-   frames. The older frames are ignored until the chain reaches them, because a missing frame may have superseded some of them.
-2. A frame is accepted if it carries its predecessor's CRC, and its index is `last_index + 1` or lies within the chain. Within
-   the chain, the new frame *supersedes* the stored frame at its index and all later frames. A stored frame is never superseded
-   if it is known to be committed, was written under the current fence, or has the new frame's epoch. The new frame may have a
-   *lower* epoch than the stored frame: a new writer may recover the log from a single undamaged store, which may never have
-   received the frame with the higher epoch.
-3. Each frame says up to which index the log is committed. `committed_upto` is the highest such index that the chain has
-   carried. Truncation does not lower it.
-4. Each fence is higher than the previous one, or identical to it.
-5. A *join* is a writer's request that the store become a replica from a new base on. Joins are numbered from 1 under each
-   fence, and each is applied once. If the chain already contains the new base, nothing is truncated. Otherwise the store drops
-   all frames from the new base on. Below that base, it keeps only the frames up to `committed_upto`, and those that the
-   partition record lists for it.
-6. A hole is backfilled newest frame first. The missing frame is identified by its index and CRC (`lacks`), so any peer may send
-   it. Older frames become part of the chain as soon as they connect to its base (`absorb`).
-7. A corrupted frame of the chain (`bad`) keeps its position, and is backfilled like a missing frame.
-8. After damage (`doubt`), the store is uncertain of which frames it held. The next JOIN makes it `certain` again, under its new
-   incarnation. A `certain` store is not necessarily a *replica*: it must also be named in the partition record. The writer
-   names it there only after sending it every frame that a replica needs.
-9. A join at `RELEASE_BASE` is a *release*: the store forgets all frames, and keeps only its fence.
-10. A span counts as its frames, which are committed (``format.folds``). It is kept or dropped whole. A backfilled span is
-    clipped to the frames that the store lacks (`part_wanted`).
+- The *chain* is frames `base` … `last_index`, each carrying its predecessor's CRC; `base_prev` is the CRC of the frame before
+  the base. Below the base is a *hole*: a frame that was damaged or has not been copied here yet. Below the hole are *older*
+  frames. The older frames are ignored until the chain reaches them, because a missing frame may have superseded some of them.
+- *Superseding.* A frame is accepted if it carries its predecessor's CRC, and its index is `last_index + 1` or lies within the
+  chain. Within the chain, the new frame *supersedes* the stored frame at its index and all later frames. A stored frame is
+  never superseded if it is known to be committed, was written under the current fence, or has the new frame's epoch. The new
+  frame may have a *lower* epoch than the stored frame: a new writer may recover the log from a single undamaged store, which
+  may never have received the frame with the higher epoch.
+- Each frame says up to which index the log is committed. `committed_upto` is the highest such index that the chain has carried.
+  Truncation does not lower it.
+- *Fences.* Each fence is higher than the previous one, or identical to it.
+- *Joins.* A join is a writer's request that the store become a replica from a new base on. Joins are numbered from 1 under each
+  fence, and each is applied once. If the chain already contains the new base, nothing is truncated. Otherwise the store drops
+  all frames from the new base on. Below that base, it keeps only the frames up to `committed_upto`, and those that the
+  partition record lists for it.
+- *Holes.* A hole is backfilled newest frame first. The missing frame is identified by its index and CRC (`lacks`), so any peer
+  may send it. Older frames become part of the chain as soon as they connect to its base (`absorb`).
+- A corrupted frame of the chain (`bad`) keeps its position, and is backfilled like a missing frame.
+- *Uncertainty.* After damage (`doubt`), the store is uncertain of which frames it held. The next JOIN makes it `certain` again,
+  under its new incarnation. A `certain` store is not necessarily a *replica*: it must also be named in the partition record.
+  The writer names it there only after sending it every frame that a replica needs.
+- A join at `RELEASE_BASE` is a *release*: the store forgets all frames, and keeps only its fence.
+- A span counts as its frames, which are committed (``format.folds``). It is kept or dropped whole. A backfilled span is clipped
+  to the frames that the store lacks (`part_wanted`).
 """
 
 from array import array
@@ -251,13 +251,13 @@ class PartitionState:
         self.fence = fence
 
     def doubt(self) -> None:
-        """Record that the store has lost data and no longer knows which frames it held (rule 8)."""
+        """Record that the store has lost data and no longer knows which frames it held (*uncertainty*)."""
         self.certain = False
 
     # ------------------------------------------------------------------ the chain
 
     def problem(self, header: Header) -> str:
-        """Return the reason why the frame cannot be accepted next (rule 2), or an empty string if it can."""
+        """Return the reason why the frame cannot be accepted next (*superseding*), or an empty string if it can."""
         chain = self.chain
         index = header.first
         at = index - chain.first
@@ -287,7 +287,7 @@ class PartitionState:
         return ""
 
     def take(self, header: Header) -> None:
-        """Add a frame, superseding any frames at or after its index. A frame that violates rule 2 breaks an invariant."""
+        """Add a frame, superseding any frames at or after its index. A frame that cannot be accepted breaks an invariant."""
         epoch = header.epoch
         index = header.index
         committed_upto = header.committed_upto
@@ -366,7 +366,7 @@ class PartitionState:
     # ------------------------------------------------------------------ joins and older frames
 
     def join(self, number: int, first: int, prev_crc: int, intervals: Iterable[Interval]) -> list[Interval] | None:
-        """Restart the chain at `first` for a JOIN (rule 5). Return the intervals of the frames that remain, or None if no frame
+        """Restart the chain at `first` for a JOIN. Return the intervals of the frames that remain, or None if no frame
         was removed."""
         require(number > self.joins, "join {} of epoch {} comes after join {}", number, self.fence.epoch, self.joins)
         self.joins = number
@@ -500,7 +500,7 @@ class PartitionState:
         self.committed_upto = max(self.committed_upto, committed_upto)
 
     def absorb(self) -> None:
-        """Move frames from `older` into the chain once no gap separates them from its first frame (rule 6)."""
+        """Move frames from `older` into the chain once no gap separates them from its first frame (*holes*)."""
         chain = self.chain
         older = self.older
         while older and older[-1].last == chain.first - 1 and older[-1].last_crc == chain.prev_crc:

@@ -1,16 +1,15 @@
 """Decides how a store handles the APPEND, FENCE, JOIN and FILL requests of writers.
 
-``partition_state`` has the rules for a single partition's frames. Rules:
+``partition_state`` has the rules for a single partition's frames.
 
-1. A store obeys only the writer that it is fenced to. It accepts a fence with a higher epoch, or a repetition of its current
-   fence. A JOIN, which asks the store to become a replica, also acts as a fence. A writer numbers its JOINs. The store applies
-   each number once, and refuses a number below the latest.
-2. If a writer resends a frame that the store already has, the store confirms it.
-3. A store confirms frames, and responds to FENCE, JOIN or FILL, only when all earlier journal writes are on disk
-   (`after_sync`).
-4. A frame's `committed_upto` marks only that frame's own predecessors as committed, not other frames with the same indexes.
-5. A store that has lost data is uncertain of what it held until the next JOIN. If an uncertain store lacks a frame, that does
-   not prove that it never had the frame (BookKeeper BP-46, #2908; ``partition_state``, rule 8).
+- A store obeys only the writer that it is fenced to. It accepts a fence with a higher epoch, or a repetition of its current
+  fence. A JOIN, which asks the store to become a replica, also acts as a fence. A writer numbers its JOINs. The store applies
+  each number once, and refuses a number below the latest.
+- If a writer resends a frame that the store already has, the store confirms it.
+- A store confirms frames, and responds to FENCE, JOIN or FILL, only when all earlier journal writes are on disk (`after_sync`).
+- A frame's `committed_upto` marks only that frame's own predecessors as committed, not other frames with the same indexes.
+- A store that has lost data is uncertain of what it held until the next JOIN. If an uncertain store lacks a frame, that does
+  not prove that it never had the frame (BookKeeper BP-46, #2908; ``partition_state``, *uncertainty*).
 """
 
 from collections.abc import Iterable

@@ -1,18 +1,17 @@
-"""A failure detector: decides whether an unresponsive peer is dead or only late. Rules:
+"""A failure detector: decides whether an unresponsive peer is dead or only late.
 
-1. A process counts only the time during which it was running itself (`AwakeTime`), because a paused or busy process cannot
-   receive heartbeats.
-2. Any message from the peer counts as a heartbeat.
-3. A peer is dead after `silent_ms` without a heartbeat. A peer whose heartbeats were late during the last 10 to 20 s may just
-   be busy. Its timeout therefore grows to three times the longest recent delay, up to `silence_longest_ms`.
+- A process counts only the time during which it was running itself (`AwakeTime`), because a paused or busy process cannot
+  receive heartbeats.
+- Any message from the peer counts as a heartbeat.
+- A peer is dead after `silent_ms` without a heartbeat. A peer whose heartbeats were late during the last 10 to 20 s may just be
+  busy. Its timeout therefore grows to three times the longest recent delay, up to `silence_longest_ms`.
 
 The caller passes in the time, in ms. A wrong decision costs time, but never loses a message.
 
-Chooses the stores that get a writer's next heartbeat, so that their number does not grow with the cluster. Pure.
+A takeover asks only the replicas about heartbeats. Any other store can merely report a newer writer, so those take turns, and
+the number of heartbeats does not grow with the cluster.
 
-A takeover asks only the replicas about heartbeats. Any other store can merely report a newer writer, so those take turns.
-
-Lengthens timeouts while a peer responds slowly, so that overload does not cause retries that add to it. Pure.
+`ResponseTime` lengthens timeouts while a peer responds slowly, so that overload does not cause retries that add to it.
 """
 
 from collections.abc import Collection, Iterable

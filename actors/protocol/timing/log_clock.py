@@ -1,18 +1,18 @@
 """Log time: the clock of a partition's log. It determines each message's `stored_at_us` and age.
 
 Log time does not follow any single wall clock, because a clock that is briefly a year ahead would age everything by a year. All
-times are in µs. `boot_us` is CLOCK_BOOTTIME, which never jumps and keeps running during suspend. Rules:
+times are in µs. `boot_us` is CLOCK_BOOTTIME, which never jumps and keeps running during suspend.
 
-1. A store accepts a jump of its wall clock only after the jump has persisted for `clock_stands_ms` (`SteadyClock`).
-2. A partition's writer follows the median of its stores' steady clocks. Between two readings of those clocks, the writer
-   measures time with its own `boot_us`.
-3. Log time never goes backwards. While it is ahead of the stores' clocks, it runs slower by one part in `AHEAD_SLOWER`, until
-   they catch up. Log time does not simply stop, because then nothing would expire.
-4. When log time jumps forward (a *clock jump*), the skipped interval does not count toward any message's age. A period without
-   a writer does count, except for any jump of the stores' clocks in that period.
-5. If a log's last record is dated later than the stores' clocks, it was written while a clock was wrong. It is unknown when the
-   error began, so the whole difference is treated as a clock jump.
-6. Clock jumps are recorded in the log (`ClockJumps`), so writers, stores and `verify` compute the same ages without a clock.
+- A store accepts a jump of its wall clock only after the jump has persisted for `clock_stands_ms` (`SteadyClock`).
+- A partition's writer follows the median of its stores' steady clocks. Between two readings of those clocks, the writer
+  measures time with its own `boot_us`.
+- Log time never goes backwards. While it is ahead of the stores' clocks, it runs slower by one part in `AHEAD_SLOWER`, until
+  they catch up. Log time does not simply stop, because then nothing would expire.
+- When log time jumps forward (a *clock jump*), the skipped interval does not count toward any message's age. A period without a
+  writer does count, except for any jump of the stores' clocks in that period.
+- If a log's last record is dated later than the stores' clocks, it was written while a clock was wrong. It is unknown when the
+  error began, so the whole difference is treated as a clock jump.
+- Clock jumps are recorded in the log (`ClockJumps`), so writers, stores and `verify` compute the same ages without a clock.
 """
 
 from collections.abc import Sequence

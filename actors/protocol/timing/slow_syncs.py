@@ -1,14 +1,14 @@
 """Adapts batching to disks whose syncs take most of a write's latency. Pure: the time is passed in.
 
 On a fast disk, a frame costs more than a sync, so writers and clients wait for one response before they send again. On a slow
-disk, each such wait adds whole syncs. Rules:
+disk, each such wait adds whole syncs.
 
-1. Only a store can tell a slow disk from a busy processor. Its syncs are *slow* while nearly all small writes take at least
-   `SLOW_SYNC_S`. It then reports their duration with each confirmation.
-2. While a replica reports slow syncs, the writer sends up to `FRAMES_PER_SYNC` frames per sync without waiting for a commit.
-   The interval between them is the *pace*, which clients learn with their acks.
-3. A frame waits for the running sync and for its own. If a commit takes much longer, the processors or the network are the
-   limit, and more frames would add to their load. There is no pace until a commit is prompt again.
+- Only a store can tell a slow disk from a busy processor. Its syncs are *slow* while nearly all small writes take at least
+  `SLOW_SYNC_S`. It then reports their duration with each confirmation.
+- While a replica reports slow syncs, the writer sends up to `FRAMES_PER_SYNC` frames per sync without waiting for a commit. The
+  interval between them is the *pace*, which clients learn with their acks.
+- A frame waits for the running sync and for its own. If a commit takes much longer, the processors or the network are the
+  limit, and more frames would add to their load. There is no pace until a commit is prompt again.
 """
 
 from collections import deque
@@ -25,7 +25,7 @@ _NEVER: Final = float("inf")
 
 
 class SyncGauge:
-    """Judges one store's disk (rule 1). `slow_us` is the usual duration of a sync while syncs are slow, and otherwise 0."""
+    """Judges one store's disk. `slow_us` is the usual duration of a sync while syncs are slow, and otherwise 0."""
 
     def __init__(self) -> None:
         self.slow_us = 0
@@ -45,7 +45,7 @@ class SyncGauge:
 
 
 class FramePacer:
-    """Sets one writer's pace (rules 2 and 3). `proposed` and `committed` need to be called only while `sync_us` is not 0."""
+    """Sets one writer's pace. `proposed` and `committed` need to be called only while `sync_us` is not 0."""
 
     def __init__(self) -> None:
         self.sync_us = 0  # That of the slowest replica, or 0 if none reports slow syncs.

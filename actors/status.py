@@ -49,8 +49,6 @@ class ServerStatus(TypedDict):
 
 
 class ProcessStatus(ServerStatus):
-    """The keys that stores and SessionActors have in common."""
-
     name: str
     version: int  # the newest wire version that the actor speaks
     pid: int
@@ -60,8 +58,6 @@ class ProcessStatus(ServerStatus):
 
 
 class InheritanceStatus(TypedDict):
-    """How far a child has come in copying its parent's log."""
-
     copied: int
     frames: int
     checked: int  # the number of sessions that were compared
@@ -88,8 +84,6 @@ class BlockingCall(TypedDict):
 
 
 class SessionActorStatus(ProcessStatus):
-    """The status of a SessionActor."""
-
     role: Literal["session"]
     gave_up: str  # why the last takeover failed
     partition: int | None  # None for a spare
@@ -140,8 +134,6 @@ class MediumStatus(TypedDict):
 
 
 class JournalStatus(MediumStatus):
-    """The status of a store's journal."""
-
     directory: str
     store: str
     incarnation: int
@@ -154,8 +146,6 @@ class JournalStatus(MediumStatus):
 
 
 class AcceptorStatus(TypedDict):
-    """A store's part in the register."""
-
     acceptor: str
     charter: int  # the number of the newest voter set that the store knows, or 0
     acceptors: list[str]  # the stores in that voter set
@@ -163,8 +153,6 @@ class AcceptorStatus(TypedDict):
 
 
 class IndexStatus(TypedDict):
-    """The status of a store's indexes."""
-
     indexed_upto: dict[int, int]  # by partition
     memory_bytes: int
     catalogue_bytes: int  # the size of the disk index; scripts rely on this name
@@ -174,8 +162,6 @@ class IndexStatus(TypedDict):
 
 
 class ScrubberStatus(TypedDict):
-    """The progress of a store's scrubber."""
-
     rounds: int
     frames_read: int
 
@@ -190,8 +176,6 @@ class DamageStatus(TypedDict):
 
 
 class StoredPartitionStatus(TypedDict):
-    """What a store holds of one partition's log."""
-
     epoch: int
     writer: str  # the writer's address
     base: int

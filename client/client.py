@@ -1087,7 +1087,6 @@ class Client:
             routes.cluster = own.id
 
     async def _reach(self, routes: Routes) -> None:
-        """Wait until the system responds."""
         deadline = self._loop.time() + self._connect_timeout_s
         problems = ["no answer"]
 

@@ -76,7 +76,6 @@ class Moves:
         self._rows: dict[int, tuple[array[int], ...]] = {}
 
     def add(self, partition: int, index: int, old_offset: int, offset: int, size: int) -> None:
-        """Record the move of one frame."""
         rows = self._rows.get(partition)
         if rows is None:
             rows = self._rows[partition] = array("Q"), array("Q"), array("Q"), array("I")
@@ -85,7 +84,6 @@ class Moves:
 
     @property
     def partitions(self) -> list[int]:
-        """The partitions with frames in the segment."""
         return list(self._rows)
 
     def of(self, partition: int) -> Iterator[tuple[int, int, int, int]]:
@@ -189,7 +187,6 @@ class Compaction:
             summary_path(self._medium.directory, self.number).unlink()  # The summary describes the old segment.
 
     def give_up(self) -> None:
-        """Discard the new segment."""
         if self._draft is not None:
             self._draft.discard()
 
@@ -245,7 +242,6 @@ class Compaction:
         return self._is_held(header.partition, header.index, Position(self.number, offset, header.frame_bytes))
 
     def _copy(self, offset: int, header: Header, data: bytes) -> None:
-        """Write what is left of a record."""
         if header.flags in (0, FLAG_COMPACTED):
             self._copy_frame(Position(self.number, offset, len(data)), data, is_fill=False)
             return

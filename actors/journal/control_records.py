@@ -42,8 +42,6 @@ FLAG_GAP = 128
 
 
 class Position(NamedTuple):
-    """The location of a record: segment number, byte offset and size in bytes."""
-
     segment: int
     offset: int
     size: int
@@ -108,12 +106,10 @@ class JoinRecord(NamedTuple):
 
     @property
     def fence(self) -> FenceRecord:
-        """The `FenceRecord` that this join record implies."""
         return FenceRecord(self.partition, self.epoch, self.writer, self.address)
 
     @property
     def is_release(self) -> bool:
-        """Whether the store gives up all its frames of the partition."""
         return (self.first, self.prev_crc) == RELEASE_BASE
 
 
@@ -216,13 +212,11 @@ def follows(before: FenceRecord, fence: FenceRecord) -> bool:
 
 
 def control_bytes(record: ControlRecord) -> int:
-    """Return the size of the encoded record, in bytes."""
     payload = record.frame if isinstance(record, FillRecord) else _payload(record)
     return HEADER_BYTES + padded(len(payload))
 
 
 def encode_control(record: ControlRecord, *, log_id: int, segment: int, offset: int) -> bytes:
-    """Encode the record for the given segment and offset."""
     flags = FLAGS[type(record)]
     partition = 0
     epoch = 0

@@ -123,7 +123,6 @@ def _named_in_log(medium: Medium, cluster: str, log_id: int) -> Identity:
 
 
 def encode_identity(identity: Identity) -> bytes:
-    """Encode the identity as JSON with a CRC."""
     fields: dict[str, Any] = {"format": FORMAT, **asdict(identity)}
     return json.dumps({**fields, "crc32": _crc_of(fields)}).encode()
 
@@ -160,12 +159,10 @@ def _decode(medium: Medium, encoded: bytes) -> Identity | None:
 
 
 def no_space(name: str) -> DirectoryUnusable:
-    """Return the error for a disk or server that is too full for a new store."""
     return DirectoryUnusable(f"{name} has no space for a new store: free some, or give another directory")
 
 
 def unusable(directory: Path, error: OSError) -> DirectoryUnusable:
-    """Return the error for a directory that is not writable."""
     if error.errno in _FULL:
         return no_space(str(directory))
     reason = error.strerror

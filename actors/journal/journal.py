@@ -338,11 +338,9 @@ class Journal:
 
     @property
     def segment_bytes(self) -> int:
-        """The target size of a segment, in bytes."""
         return self._medium.segment_bytes
 
     def closed_segments(self) -> range:
-        """Return the numbers of all segments except the last."""
         return range(1, self._number)
 
     def close_segment(self, segment: int) -> None:
@@ -353,7 +351,6 @@ class Journal:
             self.full = self._stopped is not None  # Even without room for a new segment, the current one accepts frames.
 
     def size_of(self, segment: int) -> int:
-        """Return the size of a closed segment, in bytes."""
         return self._medium.sync(segment)
 
     def summarise(self, segment: int) -> Iterator[None]:
@@ -370,7 +367,6 @@ class Journal:
 
     @property
     def used_bytes(self) -> int:
-        """The size of all records."""
         return self._older_bytes + self._offset - self.freed_bytes
 
     @property
@@ -387,7 +383,6 @@ class Journal:
         return self._medium.reason_to_end(self.full)
 
     def status(self) -> JournalStatus:
-        """Return the journal's state for status output."""
         return {
             "directory": str(self.directory),
             "store": self.identity.store,
@@ -426,7 +421,6 @@ def _releases_among(entries: Sequence[Copied]) -> dict[int, int]:
 
 
 def _head(identity: Identity, number: int, previous_bytes: int, fences: Sequence[FenceRecord]) -> bytes:
-    """Encode the start of segment `number`: its HEAD record and the current fences."""
     head = HeadRecord(SEGMENT_FORMAT, identity.store, identity.incarnation, previous_bytes, len(fences))
     data = encode_control(head, log_id=identity.log_id, segment=number, offset=0)
     for fence in fences:

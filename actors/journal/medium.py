@@ -55,8 +55,6 @@ class JournalFull(Exception):
 
 
 class Source(Protocol):
-    """Read access to segments."""
-
     def sync(self, segment: int) -> int:
         """Make subsequent reads bypass stale caches, and return the segment's size in bytes.
 
@@ -100,8 +98,6 @@ class Reserve(Protocol):
 
 
 class Medium(Source, Protocol):
-    """The storage backend of one store's log."""
-
     name: str
     """The backend's name in user-facing messages."""
     directory: Path
@@ -198,7 +194,6 @@ class SegmentReader:
         return None
 
     def damaged(self, offset: int, what: str) -> Corrupt:
-        """Return the `Corrupt` error for damage at `offset`."""
         return self._source.damaged(self.number, offset, what)
 
 

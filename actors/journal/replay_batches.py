@@ -119,7 +119,6 @@ class ReplayBatch:
         return True
 
     def take(self) -> list[FramesFound | FramesFilled]:
-        """Return the collected frames and clear the batch."""
         found: list[FramesFound | FramesFilled] = []
         for partition, frames in self._behind.items():
             if frames.crcs:

@@ -341,7 +341,6 @@ class Scanner:
         self._lose(file.number, offset, behind, unread.what)
 
     def _next_record(self, file: SegmentReader, unread: _UnreadableRecord, end: int) -> int:
-        """Return the offset at which the scan resumes after damage."""
         if unread.header is not None:
             return min(unread.behind, end)
         found = self._intact_headers(file, unread.behind)

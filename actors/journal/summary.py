@@ -62,8 +62,6 @@ class Summary(NamedTuple):
 
 
 class _SummaryBuilder:
-    """Collects the summary items of one segment."""
-
     def __init__(self, number: int) -> None:
         self.number = number
         self.items: list[Any] = []
@@ -117,7 +115,6 @@ class _SummaryBuilder:
 
 
 def summary_path(directory: Path, number: int) -> Path:
-    """Return the path of a segment's summary file."""
     return directory / f"journal-{number:08d}.sum"
 
 
@@ -140,7 +137,6 @@ class FoundRecord(NamedTuple):
 
     @property
     def payload(self) -> memoryview:
-        """The record's payload."""
         return payload_of(self.data, self.header)
 
 
@@ -216,7 +212,6 @@ def summarise(medium: Medium, number: int, identity: Identity) -> Iterator[None]
 
 
 def load_summary(medium: Medium, file: SegmentReader, identity: Identity, head_crc: int, end: int) -> Summary | None:
-    """Return a segment's summary, or None if it is missing or unusable."""
     with contextlib.suppress(OSError, ValueError, TypeError, Corrupt, msgpack.exceptions.UnpackException):
         data = summary_path(medium.directory, file.number).read_bytes()
         if crc32(data[_CRC_BYTES:]) != int.from_bytes(data[:_CRC_BYTES], "little"):

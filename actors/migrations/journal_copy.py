@@ -48,8 +48,6 @@ class StoreLocation:
 
 
 class _Fingerprint:
-    """A digest of a journal's content that does not depend on where its records are stored."""
-
     def __init__(self) -> None:
         self._hash = hashlib.sha256()
         self.frames = 0

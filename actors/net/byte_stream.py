@@ -126,7 +126,6 @@ class ByteStream:
             self._on_data(bytes(kept))
 
     def set_reading(self, wanted: bool) -> None:
-        """Start or stop reading from the socket."""
         transport = self.transport
         if transport is None:
             return
@@ -203,7 +202,6 @@ class FrameWriter:
                 self.flush()
 
     def flush(self) -> None:
-        """Write the batch now."""
         if self.batch and self._write is not None:
             batch = bytes(self.batch)
             self.batch = bytearray()

@@ -148,7 +148,6 @@ class Connection(asyncio.BufferedProtocol):
 
     @property
     def authenticated(self) -> asyncio.Future[None]:
-        """A future for the outcome of the handshake."""
         return self._authentication.done
 
     @property
@@ -173,7 +172,6 @@ class Connection(asyncio.BufferedProtocol):
         self._writer.write(pack(message))
 
     def send_packed(self, packed: bytes) -> None:
-        """Send a wire frame that `pack` has serialized."""
         self._writer.write(packed)
 
     def send_soon(self, packed: bytes) -> None:
@@ -183,7 +181,6 @@ class Connection(asyncio.BufferedProtocol):
         self._writer.add_to_batch(packed)
 
     def reply(self, request_id: int, value: Any) -> None:
-        """Send the response to a request."""
         send = self._writer.add_to_batch if self._writer.batches_responses else self._writer.write
         send(pack_large(wire.Reply(request_id, 0, value)))
 
@@ -193,7 +190,6 @@ class Connection(asyncio.BufferedProtocol):
         send(pack_large(wire.Reply(request_id, 0, value)))
 
     def refuse(self, request_id: int, code: Code, text: str) -> None:
-        """Respond to a request with a refusal."""
         self.send(wire.Reply(request_id, int(code), text))
         self._counts.refusals[code.name] += 1
 
@@ -271,7 +267,6 @@ class Connection(asyncio.BufferedProtocol):
     # ------------------------------------------------------------------ slowing the peer down
 
     def owes(self, answers: int) -> None:
-        """Add `answers` (may be negative) to the number of responses that this side still owes the peer."""
         self._reader.owes(answers)
 
     def yield_to_loop(self) -> None:
@@ -287,7 +282,6 @@ class Connection(asyncio.BufferedProtocol):
         self._reader.set_paused(True)
 
     def resume_reading(self) -> None:
-        """Resume reading after `pause_reading`."""
         self._reader.set_paused(False)
 
     @contextlib.asynccontextmanager

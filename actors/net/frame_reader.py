@@ -58,7 +58,6 @@ _of_thread: Final = _OfThread()
 
 
 def read_buffers() -> ReadBuffers:
-    """Return the buffers of the calling thread."""
     return _of_thread.buffers
 
 
@@ -280,7 +279,6 @@ class FrameReader:
             self._loop.call_soon(self._resume_frames)
 
     def _resume_frames(self) -> None:
-        """Handle the wire frames left over from an earlier loop iteration."""
         self._is_behind = False
         self._is_held = False
         if not self._receiver.closed:

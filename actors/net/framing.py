@@ -39,7 +39,6 @@ pack_item = wire.encoder.encode
 
 
 def pack(message: wire.Message | list[Any]) -> bytes:
-    """Serialize a message, or a step of the handshake, as a wire frame."""
     payload = pack_item(message)
     return pack_prefix(MARK, len(payload), crc32(payload)) + payload
 
@@ -80,7 +79,6 @@ def pack_append(partition: int, epoch: int, writer: str, frame: bytes) -> bytes:
 
 
 def array_head(length: int) -> bytes:
-    """Return the msgpack header of an array of `length` items."""
     return _ARRAYS[length] if length < len(_ARRAYS) else _pack_array_head(length)
 
 

@@ -66,7 +66,6 @@ class Handshake:
         self._peer_nonce = b""
 
     def challenge(self) -> list[Any]:
-        """Return the challenge, which is the accepting side's first message."""
         return [b"TRLG", self.version, self._nonce]
 
     def take(self, message: list[Any], send: Send, peer: str, refusal_reason: Callable[[], str] = str) -> bool:
@@ -193,7 +192,6 @@ class Authentication:
         self._deadline = self._loop.call_later(self._timeout_s, on_timeout)
 
     def succeed(self) -> None:
-        """Note that the peer has proved a token."""
         self._deadline.cancel()
         if not self.done.done():  # It is done after the first handshake, or if the waiter has cancelled it.
             self.done.set_result(None)

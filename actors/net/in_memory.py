@@ -43,7 +43,6 @@ class MemoryListener:
         self.port = next(port for port in _ports if _listeners.setdefault(port, self) is self)
 
     def close(self) -> None:
-        """Stop accepting connections."""
         if _listeners.get(self.port) is self:
             del _listeners[self.port]
 

@@ -141,7 +141,6 @@ class Server:
         self.address = join_address(host, port)
 
     async def close(self) -> None:
-        """Stop listening and close every connection."""
         self._timer.stop()
         self._greeting.stop()
         if self._server is not None:
@@ -150,7 +149,6 @@ class Server:
             connection.close("this actor is shutting down")
 
     def status(self) -> ServerStatus:
-        """Return the fields that this server adds to the actor's status."""
         tls: TlsMode = "off"
         if self._has_tls:
             tls = "mutual" if self._trust.mutual else "on"
@@ -169,7 +167,6 @@ class Server:
     # ------------------------------------------------------------------ called by its connections (`ConnectionAcceptor`)
 
     def accepted(self, connection: Connection) -> None:
-        """Register a new unauthenticated connection, and start or queue its handshake."""
         limits = self._limits
         self._unauthenticated.setdefault(connection.machine, {})[connection] = None
         self._unauthenticated_count += 1
@@ -197,7 +194,6 @@ class Server:
         return f"over {most} connections here" if len(self.connections) >= most else ""
 
     def admit(self, connection: Connection) -> OnMessage:
-        """Admit an authenticated connection and return its message handler."""
         self._forget_unauthenticated(connection)
         self.connections.add(connection)
         if (rights := connection.rights) is not None:
@@ -301,5 +297,4 @@ def respond_later(connection: Connection, request: int, work: Callable[[], Any])
 
 
 def respond_with_logs(connection: Connection, request: wire.Logs) -> None:
-    """Serve LOGS, as every actor does."""
     respond_later(connection, request.id, lambda: asyncio.to_thread(read_own_logs, request.after, request.level, request.last))

@@ -72,7 +72,6 @@ class Tls:
             self.take(b"")
 
     def send(self, data: bytes) -> None:
-        """Encrypt `data`, and write it."""
         if self._early is not None:
             self._early.append(data)
         elif not self._has_failed:
@@ -81,7 +80,6 @@ class Tls:
 
     @property
     def is_handshaking(self) -> bool:
-        """Whether the TLS handshake is still in progress."""
         return self._early is not None
 
     @property

@@ -18,7 +18,6 @@ class BoundedCache[K, V](OrderedDict[K, V]):
         self._size_of = size_of
 
     def use(self, key: K) -> V | None:
-        """Return the key's value, which is then evicted last, or None."""
         if (value := self.get(key)) is not None:
             self.move_to_end(key)
         return value
@@ -35,6 +34,5 @@ class BoundedCache[K, V](OrderedDict[K, V]):
         return evicted
 
     def drop(self, key: K) -> None:
-        """Remove the key's entry, if there is one."""
         if key in self:
             self.size -= self._size_of(self.pop(key))

@@ -5,7 +5,6 @@ import warnings
 
 
 def warn_caller(message: str, category: type[Warning]) -> None:
-    """Issue a warning that is attributed to the first caller outside this package."""
     # `skip_file_prefixes` goes by paths, and the subpackages of an editable installation have no common one.
     frame = inspect.currentframe()
     level = 1

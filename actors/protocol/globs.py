@@ -58,7 +58,6 @@ def matcher(patterns: tuple[str, ...]) -> Predicate:
 
 
 def matches(name: str, pattern: str) -> bool:
-    """Return whether the name matches the pattern."""
     return bool(matcher((pattern,))(name))
 
 
@@ -97,7 +96,6 @@ def _has_specials(text: str) -> bool:
 
 
 def tokens_of(pattern: str) -> list[str]:
-    """Split a glob into character classes and single characters."""
     end = pattern.rfind("]") + 1  # Each `[` after it would search the rest of the pattern in vain.
     return [*_TOKEN.findall(pattern, 0, end), *pattern[end:]]
 
@@ -194,7 +192,6 @@ class Automaton:
             self._checkpoints.append(self._mask_after(first, first + _CHANGES_PER_MASK))
 
     def matches(self, name: str) -> bool:
-        """Return whether any glob matches the name."""
         return bool(self._state_after(name) & self._ends)
 
     def matching(self, name: str) -> list[int]:

@@ -58,7 +58,6 @@ def plain_text[T](value: T) -> T:
 
 
 def check_session(session: object) -> str:
-    """Return `session` if it is a valid id; raise `InvalidSession` otherwise."""
     return _checked(session, "a session's id", SESSION_BYTES_MAX, InvalidSession)
 
 
@@ -71,7 +70,6 @@ def check_writable(session: object) -> str:
 
 
 def check_sender(sender: object) -> str:
-    """Return `sender` if it is a valid name; raise `InvalidSender` otherwise."""
     name = _checked(sender, "a sender's name", SENDER_BYTES_MAX, InvalidSender)
     if not name.isprintable() and any(unicodedata.category(c) == "Cc" for c in name):
         raise InvalidSender(f"sender {name!r} contains a control character: remove it")
@@ -79,7 +77,6 @@ def check_sender(sender: object) -> str:
 
 
 def check_key(key: object) -> str:
-    """Return `key` if it is a valid idempotency key; raise `InvalidKey` otherwise."""
     return _checked(key, "an idempotency key", KEY_BYTES_MAX, InvalidKey)
 
 
@@ -135,7 +132,6 @@ def sender_id_of(sender: str, outbox_id: str) -> str:
 
 
 def sender_of(sender_id: str) -> str:
-    """Return the sender's name from a `sender_id`."""
     return sender_id[: -OUTBOX_ID_HEX_DIGITS - 1]
 
 
@@ -180,7 +176,6 @@ _HEX_DIGITS = frozenset("0123456789abcdef")
 
 
 def check_sender_id(sender_id: object) -> str:
-    """Return `sender_id` if it is a valid name, a slash and 32 lower-case hex digits; raise `InvalidSender` otherwise."""
     if not isinstance(sender_id, str):
         raise InvalidSender(f"a sender_id must be a str, not {type(sender_id).__name__}")
     outbox_id = sender_id[-OUTBOX_ID_HEX_DIGITS:]

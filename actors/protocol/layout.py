@@ -27,7 +27,6 @@ class Layout(NamedTuple):
 
     @property
     def logs(self) -> range:
-        """The numbers of the partitions' logs, in the order of the partitions."""
         first = self.generation * PARTITIONS_MAX
         return range(first, first + self.partitions)
 
@@ -37,7 +36,6 @@ class Layout(NamedTuple):
         return self._asdict() if self.generation else {"partitions": self.partitions}
 
     def log_of(self, session: str) -> int:
-        """Return the number of the log that holds the session."""
         return self.generation * PARTITIONS_MAX + partition_of(session, self.partitions)
 
     def ancestor(self, partition: int, earlier_partitions: int) -> int:
@@ -46,12 +44,10 @@ class Layout(NamedTuple):
 
 
 def partition_number(log: int) -> int:
-    """Return the partition to which a log belongs."""
     return log % PARTITIONS_MAX
 
 
 def generation_of(log: int) -> int:
-    """Return a log's generation."""
     return log // PARTITIONS_MAX
 
 
@@ -92,12 +88,10 @@ class Layouts(NamedTuple):
 
     @property
     def parents(self) -> Layout | None:
-        """The layout that is being divided, or None."""
         return self.beside and min(self.beside, self.serving)
 
     @property
     def children(self) -> Layout | None:
-        """The layout that a division creates, or None."""
         return self.beside and max(self.beside, self.serving)
 
     @property
@@ -106,7 +100,6 @@ class Layouts(NamedTuple):
         return [*self.serving.logs, *(self.beside.logs if self.beside else ())]
 
     def layout_of(self, log: int) -> Layout | None:
-        """Return the layout to which the log belongs, or None if it is none of these."""
         return next((one for one in (self.serving, self.beside) if one is not None and log in one.logs), None)
 
     def has_dropped(self, log: int) -> bool:

@@ -54,7 +54,6 @@ class NameFilter(NamedTuple):
 
 
 def just_after(name: str) -> str:
-    """Return the lowest string that sorts after `name`."""
     return name + "\0"
 
 

@@ -21,7 +21,6 @@ def plain_number[T](value: T) -> T:
 
 
 def make_fields_plain(instance: Any) -> None:
-    """Apply `plain_number` to the fields of a dataclass, which may be frozen."""
     for field in dataclasses.fields(instance):
         if (plain := plain_number(given := getattr(instance, field.name, None))) is not given:
             object.__setattr__(instance, field.name, plain)

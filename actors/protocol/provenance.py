@@ -69,7 +69,6 @@ def form_of(kind: int, sender_id: str = EDITED) -> BodyForm:
 
 
 def form_of_message(message: Message) -> BodyForm:
-    """Return what `form_of` gives for the message's run."""
     return BodyForm(getattr(message, "edit_form", 0)) if message.edit else form_of(RUN, message.sender_id)
 
 
@@ -146,7 +145,6 @@ def original_time_us(sender_id: str, sent_at_us: int, stored_at_us: int, packed_
 
 
 def shown_time_us(message: Message) -> int:
-    """Return the message's `original_time_us`."""
     if not message.sender_id.endswith(_IDS_OF_IMPORTS):
         return message.stored_at_us
     packed_headers = getattr(message, "packed_headers", b"")

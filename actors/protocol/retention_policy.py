@@ -63,10 +63,8 @@ def _is_rule(item: Any) -> bool:
 
 
 def policy_in(status: Mapping[str, Any]) -> RetentionPolicy:
-    """Extract the policy from the status of a SessionActor or Supervisor."""
     return RetentionPolicy(rules_of(status["keep_rules"]), status["keep_s"], status["keep_bytes"])
 
 
 def policy_as_json(policy: RetentionPolicy) -> dict[str, Any]:
-    """Return the policy as `trilogue status --json` and the gateway show it."""
     return {**policy._asdict(), "rules": [rule._asdict() for rule in policy.rules]}

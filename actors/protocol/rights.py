@@ -204,7 +204,6 @@ def caller_name(rights: Rights, sender: str) -> str:
 
 
 def requests_in(message: wire.Message) -> int:
-    """Return the number of requests that a message counts as for rate limiting."""
     if type(message) is wire.Submit:
         return 1 if isinstance(sessions := message.batch.sessions, str) else len({*sessions})
     return max(1, sum(len(item) for item in structs.astuple(message) if type(item) is list))

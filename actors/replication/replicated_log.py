@@ -75,8 +75,6 @@ class StoresBehind(Unavailable):
 
 
 class LogOwner(Protocol):
-    """The callbacks from a `ReplicatedLog` to its SessionActor."""
-
     async def log_recovered(self, upto: int) -> None:
         """Open the partition: the takeover is complete, and the log is committed up to its last frame, `upto`."""
 
@@ -131,7 +129,6 @@ class ReplicatedLog:
     # ------------------------------------------------------------------ called by the SessionActor
 
     def start(self) -> None:
-        """Start connecting to the stores."""
         self._links.connect_to(self._config.stores)
         # With fewer stores, the settings may date from before more were added, and must not be used to create a register.
         if len(self._config.stores) >= FOUNDERS:
@@ -156,7 +153,6 @@ class ReplicatedLog:
             self._feed(order)
 
     def change(self, config: SessionConfig) -> None:
-        """Apply a new configuration, which may change the stores or the desired replicas."""
         self._config = config
         self._links.connect_to(config.stores)
         self._register.add_founders(config.stores)
@@ -185,7 +181,6 @@ class ReplicatedLog:
         return preferred_stores(connected if len(connected) >= config.min_copies else staying, config.copies, partition)
 
     def take(self, partition: int) -> None:
-        """Start taking over the partition as a new writer."""
         assert self._attempt is None
         config = self._config
         self.partition = partition
@@ -208,12 +203,10 @@ class ReplicatedLog:
 
     @property
     def committed(self) -> int:
-        """The index of the last committed frame."""
         return self._log.committed if self._log is not None else 0
 
     @property
     def committed_crc(self) -> int:
-        """The header CRC of the last committed frame."""
         return self._log.committed_crc if self._log is not None else 0
 
     @property
@@ -223,7 +216,6 @@ class ReplicatedLog:
 
     @property
     def frames_under_way(self) -> int:
-        """The number of frames that are proposed but not yet committed."""
         return self._log.last_index - self._log.committed if self._log is not None else 0
 
     @property
@@ -234,7 +226,6 @@ class ReplicatedLog:
 
     @property
     def last_index(self) -> int:
-        """The index of the last frame that was proposed."""
         return self._log.last_index if self._log is not None else 0
 
     @property
@@ -245,7 +236,6 @@ class ReplicatedLog:
 
     @property
     def members(self) -> list[str]:
-        """The names of the current replicas."""
         return [member.name for member in self._log.members] if self._log is not None else []
 
     @property
@@ -279,7 +269,6 @@ class ReplicatedLog:
 
     @property
     def store_addresses(self) -> list[str]:
-        """The addresses of the connected stores."""
         return [connection.peer for connection in self._links.by_key.values()]
 
     def propose(self, payload: bytes, count: int) -> None:
@@ -437,7 +426,6 @@ class ReplicatedLog:
             self._run(attempt, attempt.handle(event))
 
     def is_current(self, attempt: PartitionWriter) -> bool:
-        """Return whether `attempt` is still this process's active attempt to own the partition."""
         return attempt is self._attempt
 
     def answered(self, attempt: PartitionWriter, event: Any) -> None:
@@ -559,7 +547,6 @@ class ReplicatedLog:
         return [*first_on.values()][:2]
 
     async def _backfill_damage(self, store: str) -> None:
-        """Backfill a store's corrupt frames from the other stores."""
         requests = self._requests
         log = self._log
         if requests is not None and log is not None:

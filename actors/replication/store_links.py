@@ -64,15 +64,12 @@ class StoreLinks:
 
     @property
     def members(self) -> list[Replica]:
-        """The connected stores."""
         return list(self._members.values())
 
     def by_name(self, name: str) -> Connection | None:
-        """Return the connection to the named store, or None if it is not connected."""
         return self._by_name.get(name)
 
     def why_missing(self, name: str) -> str:
-        """Return the reason why the named store is unavailable."""
         return "it does not answer" if name in self._by_name else self._problems.get(name, "not connected")
 
     def drop(self, key: str, reason: str) -> None:

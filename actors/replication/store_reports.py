@@ -72,12 +72,10 @@ class SpaceWatch:
         spawn(self._ask(store, self._links.by_key[store]), "a store's report of its space")
 
     def lost(self, store: str) -> None:
-        """Forget a disconnected store's report."""
         self._reports.pop(store, None)
         self._disks.pop(store, None)
 
     def reported(self, store: str, report: SpaceReport) -> None:
-        """Handle SPACE_LEFT."""
         self._reports[store] = report
         self.review()
 
@@ -145,7 +143,6 @@ class DiskWatch:
         self._avoided: frozenset[str] = frozenset()
 
     async def run(self) -> None:
-        """Watch for as long as the process lives."""
         while True:
             await self.look()
             await asyncio.sleep(SAMPLE_S)

@@ -66,8 +66,6 @@ because each batch costs two round trips and a sync."""
 
 
 class WriterIdentity(NamedTuple):
-    """The identity of the writer that sends the requests."""
-
     attempt: PartitionWriter
     partition: int
     writer: str
@@ -75,8 +73,6 @@ class WriterIdentity(NamedTuple):
 
 
 class RequestsOwner(Protocol):
-    """The callbacks through which `ReplicatedLog` receives the results of requests."""
-
     def is_current(self, attempt: PartitionWriter) -> bool:
         """Return whether `attempt` is still this process's active attempt to own the partition."""
 
@@ -105,7 +101,6 @@ class StoreRequests:
         self.stuck = ""  # why backfill is blocked; empty if it is not
 
     def run(self, effect: Any) -> None:
-        """Execute the effect in the background."""
         match effect:
             case ReadRecord():
                 work = self._read_record()
@@ -243,7 +238,6 @@ class StoreRequests:
         return log.committed if log is not None else 0
 
     def _yields(self, committed_before: int) -> bool:
-        """Return whether backfill should pause in favour of new frames."""
         log = self._attempt.log
         return log is not None and log.committed > committed_before and bool(log.whole)
 

@@ -36,11 +36,9 @@ class Counts:
     waited_s: float = 0.0
 
     def waited(self, seconds: float, times: int = 1) -> None:
-        """Add `times` waits of this duration to the histogram."""
         self.waits[bisect_left(BUCKETS_S, seconds)] += times
         self.waited_s += seconds * times
 
     def status(self) -> CountsStatus:
-        """Return a serializable copy of the counters."""
         totals = {one.name: getattr(self, one.name) for one in fields(self)}
         return cast(CountsStatus, totals | {"refusals": {**self.refusals}, "waits": [*self.waits]})

@@ -63,8 +63,6 @@ class LogRepeats:
 
 
 class EventLog(RotatingFileHandler):
-    """Writes the events of one actor."""
-
     def __init__(self, directory: Path, actor: str) -> None:
         super().__init__(directory / f"{actor}.jsonl", maxBytes=LOG_FILE_BYTES, backupCount=1, delay=True)
         self.directory = directory

@@ -22,8 +22,6 @@ _NETWORK_FILESYSTEMS = frozenset(
 
 
 class DirectoryLock:
-    """An exclusive lock on a directory or a file, held until `release` or process exit."""
-
     __slots__ = ("__weakref__", "_descriptors")
 
     def __init__(self, descriptors: list[int]) -> None:

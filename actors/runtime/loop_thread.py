@@ -14,8 +14,6 @@ END_S: Final = 2.0
 
 
 class LoopThread:
-    """Runs `loop` in a daemon thread, after calling `prepare` there."""
-
     def __init__(self, name: str, loop: asyncio.AbstractEventLoop, prepare: Callable[[], object]) -> None:
         keep_loop_from_children(loop)
         self.loop = loop
@@ -24,12 +22,10 @@ class LoopThread:
         self._thread.start()
 
     def submit[T](self, work: Coroutine[Any, Any, T]) -> Future[T]:
-        """Run `work` in the loop."""
         return asyncio.run_coroutine_threadsafe(work, self.loop)
 
     @property
     def ident(self) -> int:
-        """The thread's identifier."""
         return self._thread.ident or 0
 
     def responds_within(self, timeout_s: float | None) -> bool:

@@ -27,6 +27,5 @@ def platform_problem(*, on_ray: bool = True) -> str:
 
 
 def check_platform(*, on_ray: bool = True) -> None:
-    """Raise `LaunchError` if a system cannot run on this machine."""
     if problem := platform_problem(on_ray=on_ray):
         raise LaunchError(problem)

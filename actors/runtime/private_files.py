@@ -39,7 +39,6 @@ def create_folder(path: StrPath, *, parents: bool = True) -> None:
 
 
 def copy_file(source: StrPath, target: StrPath) -> None:
-    """Copy a file's content to a private file."""
     with open(source, "rb") as original, open(target, "wb", opener=private) as copy:
         shutil.copyfileobj(original, copy)
 

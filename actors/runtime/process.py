@@ -61,7 +61,6 @@ def embed(end: Callable[[str], NoReturn]) -> None:
 
 
 def end_process(reason: str) -> NoReturn:
-    """Log the reason and exit immediately, without cleanup."""
     if _embedding.end is not None:
         _embedding.end(reason)
     logger.error("process %d exits: %s", os.getpid(), reason)

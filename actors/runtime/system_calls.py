@@ -85,7 +85,6 @@ def drop_cached(fd: int, offset: int = 0, size: int = 0) -> None:
 
 
 def usable_cores() -> int:
-    """Return the number of cores on which this process may run."""
     return (os.cpu_count() or 1) if _IS_MACOS else len(os.sched_getaffinity(0))
 
 

@@ -136,7 +136,6 @@ class SessionActor:
         return self._server.address
 
     async def status(self) -> SessionActorStatus:
-        """Return the actor's state for `trilogue status`."""
         log = self._log
         services = self._services
         return {
@@ -246,7 +245,6 @@ class SessionActor:
         self._schedule_idle()
 
     def log_given_up(self, reason: str) -> None:
-        """Record the failed takeover and become a spare again."""
         self._takeover_failure = reason
         self.log_waits(SPARE)
 

@@ -46,7 +46,6 @@ class BackupHolds:
         respond_later(connection, request.id, report)
 
     def release(self, connection: Connection) -> None:
-        """End the connection's hold, if it has one."""
         if (lease := self._leases.pop(connection, None)) is not None:
             lease.cancel()
             self._partition.cutter.release(connection)

@@ -173,7 +173,6 @@ class CallResults:
             self.acked(write.asker, calls)
 
     def committed(self, runs: list[Run]) -> None:
-        """Send the results in these newly committed runs."""
         self._answer(*self.waiters.committed(runs))
 
     def revised(self, session: str) -> None:

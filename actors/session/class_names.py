@@ -24,8 +24,6 @@ from trilogue.actors.session.open_partition import OpenPartition
 
 
 class ClassNames:
-    """One partition's list of actor classes."""
-
     def __init__(self, partition: OpenPartition) -> None:
         self._partition = partition
         self._session = name_in_partition(CLASS_NAMES, partition.number, partition.partitions)

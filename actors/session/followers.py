@@ -70,7 +70,6 @@ class LogMarks:
         self._cached = OrderedDict[Mark, None]()
 
     def newest(self) -> Mark:
-        """Return the mark of the last committed frame."""
         return self._given(self._log.committed, self._log.committed_crc)
 
     async def at(self, frame: int) -> tuple[Mark, int]:
@@ -150,8 +149,6 @@ def _extended_sessions(messages: Messages, effects: list[Effect]) -> Iterator[st
 
 
 class Followers:
-    """Serves the pattern readers of one partition."""
-
     def __init__(self, partition: OpenPartition) -> None:
         self.has_watches = False  # While this is false, the indexes may miss commits.
         self._partition = partition

@@ -81,7 +81,6 @@ class Inheritance:
         }
 
     def committed(self) -> None:
-        """Note that frames of the child's log were committed."""
         self._has_commit.set()
 
     async def copy(self, last: Inherited | None) -> None:

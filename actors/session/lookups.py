@@ -64,8 +64,6 @@ type _States = tuple[int, int, list[StoredSessionState], Times]
 
 
 class PageReads:
-    """Reads one partition's committed frames."""
-
     def __init__(self, log: ReplicatedLog) -> None:
         self._log = log
         self._wanted: list[_Waiting] = []

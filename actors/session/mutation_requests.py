@@ -49,8 +49,6 @@ LOOKUPS_LOOK_S: Final = 0.01
 
 
 class _Asker(NamedTuple):
-    """The `Source` of a mutation or a placement."""
-
     connection: Connection
     request: int
 

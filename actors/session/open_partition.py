@@ -68,8 +68,6 @@ SINGLE_LOADS_MAX: Final = 128
 
 
 class FrameCutter:
-    """Moves one partition's records from its sequencer to its log."""
-
     def __init__(self, sequencer: Sequencer, log: ReplicatedLog, server: Server, limits: Limits) -> None:
         self.is_paused = False  # whether the server's connections are not being read
         self.has_grown = asyncio.Event()  # set after every `GROWTH_BYTES` of frames
@@ -107,7 +105,6 @@ class FrameCutter:
             self.schedule_cut()
 
     def hold(self, backup: Connection) -> None:
-        """Send no frame until `release`."""
         self._held_by.add(backup)
         backup.resume_reading()
 
@@ -200,16 +197,13 @@ class LogTime:
         self._clock = LogClock(last_us, jumps, reading, boot_us(), limits)
 
     def now_us(self) -> int:
-        """Return the current log time in µs."""
         return self._clock.now_us(boot_us())
 
     def ago(self, age_us: int) -> int:
-        """Return the log time `age_us` before now."""
         return self._clock.ago(age_us, boot_us())
 
     @property
     def ahead_s(self) -> float:
-        """Seconds by which log time is ahead of the stores' clocks."""
         return round(self._clock.ahead_us(boot_us()) / 1_000_000, 1)
 
     def synchronize(self, clock_us: int) -> None:
@@ -315,17 +309,14 @@ class OpenPartition:
             self.sequencer.store_after(max(setbacks))
 
     def now_ms(self) -> int:
-        """Return the event loop's time, which the feed's timeouts use."""
         return int(self._loop.time() * 1000)
 
     # ------------------------------------------------------------------ what is served here
 
     def owns(self, session: str) -> bool:
-        """Return whether the session belongs to this partition."""
         return self.sequencer.owns(session)
 
     def check_session(self, session: Any) -> None:
-        """Raise `InvalidSession` if the name is invalid, or `NotHere` if the session belongs to another partition."""
         if not self.sequencer.owns(check_session(session)):
             raise NotHere(f"session {session!r} is not in this partition: look it up again")
 
@@ -337,7 +328,6 @@ class OpenPartition:
     # ------------------------------------------------------------------ writing
 
     def handle(self, event: Event) -> None:
-        """Pass an event to the sequencer, and execute its effects."""
         self.run_effects(self.sequencer.handle(event))
 
     async def append(self, record: Unnumbered) -> None:
@@ -353,7 +343,6 @@ class OpenPartition:
         return self._lease_ends_s - self._loop.time()
 
     async def outlast_lease(self) -> None:
-        """Wait until messages may be removed."""
         if (wait_s := self.lease_left_s()) > 0:
             await asyncio.sleep(wait_s)
 
@@ -407,7 +396,6 @@ class OpenPartition:
         return await self.load(sessions, lambda heads: heads)
 
     def page(self, session: str, after: int, limit: int, size_bytes: int) -> Awaitable[wire.HistoryPage]:
-        """Read the messages after seq `after` from a store."""
         return self._pages.read(wire.PageRange(session, after, limit, size_bytes))
 
     async def message(self, session: str, seq: int) -> Run | int:
@@ -429,7 +417,6 @@ class OpenPartition:
         return b""
 
     def headers(self, session: str, first_seq: int, count: int) -> Awaitable[list[bytes | None]]:
-        """See `PageReads.headers`."""
         return self._pages.headers(session, first_seq, count)
 
     async def originals(self, asker: Connection, wanted: list[tuple[str, str, int, int]]) -> list[list[Numbered]]:

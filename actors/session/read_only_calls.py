@@ -38,8 +38,6 @@ class _Query(NamedTuple):
 
 
 class ReadOnlyCalls:
-    """Serves QUERY, ANSWER and WITHDRAW for one partition."""
-
     def __init__(self, partition: OpenPartition) -> None:
         self._partition = partition
         self._limits = partition.limits
@@ -128,7 +126,6 @@ class ReadOnlyCalls:
         return name_in_partition(name, self._partition.number, self._partition.partitions)
 
     def _worker_of(self, query: _Query) -> Connection | None:
-        """Return the connection to the worker that owns the called actor's share, if there is one."""
         return cast("Connection | None", self._partition.feeds.owner(query.group, query.session))
 
     def _relay(self, query: _Query, number: int) -> str:

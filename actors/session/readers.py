@@ -73,8 +73,6 @@ class _Subscribe(NamedTuple):
 
 
 class Readers:
-    """Serves all subscriptions of one partition."""
-
     def __init__(self, partition: OpenPartition) -> None:
         self._partition = partition
         self._limits = limits = partition.limits
@@ -208,7 +206,6 @@ class Readers:
     # ------------------------------------------------------------------ delivery
 
     def deliver(self, messages: Messages) -> None:
-        """Deliver newly committed messages to the subscriptions of their sessions."""
         subscriptions = self._subscriptions
         if subscriptions.empty:
             return
@@ -328,7 +325,6 @@ class Readers:
         return SessionBatch(heads, afters[: len(heads)])
 
     async def _read_short_pages(self) -> None:
-        """Read the queue of short pages until it is empty."""
         queue = self._short_pages
         count = most = min(SHORT_PAGES_PER_READ_MAX, self._limits.subscribe_sessions_max)
         while queue:

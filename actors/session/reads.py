@@ -49,8 +49,6 @@ TICKETS_MAX: Final = 4_096
 
 
 class Reads:
-    """Serves one partition's read and trim requests."""
-
     def __init__(self, partition: OpenPartition) -> None:
         self._partition = partition
         self._limits = partition.limits
@@ -200,8 +198,6 @@ class _Selection(NamedTuple):
 
 
 class SessionSearch:
-    """Lists one partition's sessions, and finds their seqs at a given time."""
-
     def __init__(self, partition: OpenPartition) -> None:
         self._partition = partition
         self._limits = partition.limits

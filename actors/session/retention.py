@@ -69,8 +69,6 @@ def expiry_rules(upto: int, results_upto: int, own: Sequence[ExpiryRule] = ()) -
 
 
 class Retention:
-    """Enforces retention for the partition that this process owns."""
-
     def __init__(self, partition: OpenPartition, config: SessionConfig) -> None:
         self._policy = RetentionPolicy()
         self._logged: Sequence[int] = ()  # the watermarks that were last logged; cleared when the policy changes
@@ -86,7 +84,6 @@ class Retention:
         self._done_s = self._clock()  # When the last finished round began.
 
     def change(self, config: SessionConfig) -> None:
-        """Apply new retention settings."""
         policy = RetentionPolicy(rules_of(config.keep_rules), config.keep_s, config.keep_bytes)
         if policy != self._policy:
             self._policy = policy
@@ -94,7 +91,6 @@ class Retention:
 
     @property
     def keeps_all(self) -> bool:
-        """Whether retention is disabled."""
         rules, keep_s, keep_bytes = self._policy
         return not keep_s and not keep_bytes and all(rule.is_forever for rule in rules)
 
@@ -165,8 +161,6 @@ class Retention:
 
 
 class Folding:
-    """Folds the deleted messages of the partition that this process owns."""
-
     def __init__(self, partition: OpenPartition) -> None:
         self._partition = partition
         self._log = partition.log

@@ -85,8 +85,6 @@ class PartitionServices:
         self._counted_messages = 0
 
     def handlers(self, router: MessageRouter) -> Handlers:
-        """Return the service for each of the partition's messages."""
-
         def submit(connection: Connection, message: wire.Submit) -> None:
             self._signs_of_life.submitted(connection)
             self._submissions.submit(connection, message)
@@ -159,7 +157,6 @@ class PartitionServices:
         partition.cutter.committed(upto)
 
     def lost(self, connection: Connection) -> None:
-        """Forget a closed connection."""
         self.readers.forget(connection)
         self._signs_of_life.forget(connection)
         self._worker_feed.lost(connection)

@@ -60,8 +60,6 @@ READ_RETRIES_MAX: Final = 512
 
 
 class Submissions:
-    """Serves the senders of one partition."""
-
     def __init__(self, partition: OpenPartition, classes: ClassNames) -> None:
         self._partition = partition
         self._classes = classes
@@ -177,8 +175,6 @@ def _not_a_call(session: str, sender: str, body: bytes, is_guarded: bool) -> str
 
 
 class Recalls:
-    """Executes one partition's `RecallEffect`s."""
-
     def __init__(self, partition: OpenPartition) -> None:
         self._partition = partition
         self._waiting: dict[Connection, deque[Retry]] = {}
@@ -251,7 +247,6 @@ class SignsOfLife:
             self._timer.after(self._interval_s)
 
     def forget(self, connection: Connection) -> None:
-        """Forget a closed connection."""
         self._senders.discard(connection)
 
     def _send(self) -> None:

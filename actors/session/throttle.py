@@ -43,7 +43,6 @@ class Throttle:
         self._paused: dict[Connection, asyncio.TimerHandle] = {}
 
     async def run(self) -> None:
-        """Watch for as long as the process lives."""
         while True:
             await self._cutter.has_grown.wait()
             self._cutter.has_grown.clear()

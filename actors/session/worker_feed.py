@@ -27,8 +27,6 @@ def blocking_calls_in(partition: OpenPartition) -> dict[str, list[BlockingCall]]
 
 
 class WorkerFeed:
-    """Sends one partition's newly committed runs to the workers that own their shares."""
-
     def __init__(self, partition: OpenPartition, on_request: Callable[[Connection, WorkerSlot], None]) -> None:
         self._on_request = on_request
         self._partition = partition
@@ -77,8 +75,6 @@ class WorkerFeed:
 
 
 class ContestedCommits:
-    """Relays one partition's contests to the workers, and their answers to the clients."""
-
     def __init__(self, partition: OpenPartition, *, is_takeover: bool) -> None:
         self._partition = partition
         self._contests = Contests(partition.limits, partition.now_ms(), is_takeover=is_takeover)
@@ -108,7 +104,6 @@ class ContestedCommits:
             connection.send(wire.Contested(questions))
 
     def lost(self, connection: Connection) -> None:
-        """Forget a closed connection."""
         self._contests.lost(connection, self._partition.now_ms())
 
     def _respond(self, tickets: Iterable[int]) -> None:

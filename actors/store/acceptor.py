@@ -123,7 +123,6 @@ class Acceptor:
 
     @property
     def voter_set(self) -> VoterSet | None:
-        """The newest voter set known to this acceptor, or None."""
         return self._voter_sets.newest
 
     @property
@@ -132,7 +131,6 @@ class Acceptor:
         return str(self._over) if isinstance(self._over, Corrupt) else ""
 
     def status(self) -> AcceptorStatus:
-        """Return the acceptor's state for status output."""
         newest = self._voter_sets.newest
         return {
             "acceptor": self.id,
@@ -255,7 +253,6 @@ class Acceptor:
             self._learned.append(voter_set)
 
     def _known(self, number: int) -> VoterSet | None:
-        """Return the voter set with this number, including one added by the running transaction, or None."""
         return self._voter_sets.get(number) or next((c for c in self._learned if c.number == number), None)
 
     def _prepare(self, number: int, key: str, ballot: Ballot) -> list[Any]:

@@ -131,7 +131,6 @@ class StoreActor:
             self._lock.release()
 
     async def status(self) -> StoreStatus:
-        """Return the store's state for `trilogue status`."""
         journal = self._journal
         damage = journal.damage[:BAD_REPORTED_MAX] if journal is not None else []
         return {
@@ -295,7 +294,6 @@ class StoreActor:
             self._settled.set_result(None)
 
     async def _open(self) -> Journal:
-        """Open the journal and set `_held` to its contents."""
         self._lock = await lock_when_free(self._config)
         identity = check_identity(self._config)
         await asyncio.to_thread(self._open_acceptor, Path(self._config.directory))
@@ -450,7 +448,6 @@ class StoreActor:
             link.send(wire.NotStored(partition, epoch, int(Code.DEPOSED), text))
 
     def _note_heard(self, partition: int, link: Connection) -> None:
-        """Record that the partition's writer has just sent a message over `link`."""
         now_ms = self._loop.time() * 1000
         heard = self._heard.get(partition)
         if heard is not None and heard.link is link:

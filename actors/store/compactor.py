@@ -160,8 +160,6 @@ class FoldedRecords:
 
 
 class Compactor:
-    """Schedules and runs the compaction of one store's journal."""
-
     def __init__(
         self,
         journal: Journal,

@@ -30,8 +30,6 @@ from trilogue.wire import RELEASE_BASE
 
 
 class StoreContents:
-    """The state and frame positions of all partitions in one store."""
-
     def __init__(self, log_id: int, limits: Limits) -> None:
         self.state = StoreState(log_id, limits)
         self.places: dict[int, FramePositions] = {}
@@ -42,7 +40,6 @@ class StoreContents:
         self._segments: defaultdict[int, set[int]] = defaultdict(set)
 
     def partitions(self) -> list[int]:
-        """Return the partitions that have frames in this store."""
         return sorted(partition for partition, places in self.places.items() if not places.empty)
 
     def is_whole(self, partition: int) -> bool:
@@ -51,12 +48,10 @@ class StoreContents:
         return state is None or state.lacks is None
 
     def committed_upto(self, partition: int) -> int:
-        """Return the index of the partition's last frame that is known to be committed."""
         state = self.state.partitions.get(partition)
         return state.committed_upto if state is not None else 0
 
     def crc_at(self, partition: int, index: int) -> int | None:
-        """Return the CRC of a frame, or None if the store does not hold it."""
         state = self.state.partitions.get(partition)
         return state.crc_at(index) if state is not None else None
 
@@ -73,7 +68,6 @@ class StoreContents:
         self.state.partition(partition).merge(spans)
 
     def bad_frames(self) -> list[tuple[int, int]]:
-        """Return (partition, index) for each unreadable frame."""
         return [(partition, index) for partition, state in self.state.partitions.items() for index in sorted(state.bad)]
 
     def drop(self, log: int) -> set[int]:
@@ -100,7 +94,6 @@ class StoreContents:
                 self._join(write, write.kept, write.base)
 
     def replay(self, entry: Entry) -> None:
-        """Apply the next replayed journal entry."""
         state = self.state
         if isinstance(entry, FrameFound | FrameUnreadable):
             partition = entry.header.partition

@@ -61,7 +61,6 @@ class PackedPositions(FrameTable):
         return _new(Position, (where >> _OFFSET_BITS, (where & _MASK) * ALIGNMENT, size * ALIGNMENT))
 
     def segments(self) -> set[int]:
-        """Return the segments in which the positions lie."""
         return {where >> _OFFSET_BITS for where in self._where.plain()}
 
     def estimated_bytes(self) -> int:
@@ -70,7 +69,6 @@ class PackedPositions(FrameTable):
         return sum(self._sizes.sample(stride)) * stride * ALIGNMENT
 
     def positions(self) -> Iterator[Position]:
-        """Yield the position of each frame or span, in order."""
         for where, size in zip(self._where.plain(), self._sizes.plain(), strict=True):
             yield _new(Position, (where >> _OFFSET_BITS, (where & _MASK) * ALIGNMENT, size * ALIGNMENT))
 
@@ -123,7 +121,6 @@ class PackedPositions(FrameTable):
         return sizes
 
     def append(self, position: Position, frames: int = 1) -> None:
-        """Append the position of a frame, or of a span with this many frames."""
         segment, offset, size = position
         self._check(segment, offset, size)
         self.add(segment << _OFFSET_BITS | offset // ALIGNMENT, size // ALIGNMENT, frames)
@@ -135,14 +132,12 @@ class PackedPositions(FrameTable):
         self.put(first, last, segment << _OFFSET_BITS | offset // ALIGNMENT, size // ALIGNMENT)
 
     def _check(self, segment: int, offset: int, size: int) -> None:
-        """Report an invariant violation if the position does not fit the packed representation."""
         if (offset | size) % ALIGNMENT or not (
             0 <= segment < _SEGMENTS and 0 <= offset < _OFFSET_BYTES and 0 <= size <= _SIZE_BYTES_MAX
         ):
             violated("a frame of {} bytes at byte {} of segment {} has an unrepresentable position", size, offset, segment)
 
     def extend(self, segment: int, offsets: array[int], sizes: array[int]) -> None:
-        """Append the positions of several frames in one segment."""
         if not offsets:
             return
         for offset, size in ((min(offsets), min(sizes)), (max(offsets), max(sizes)), (offsets[-1], sizes[-1])):
@@ -153,8 +148,6 @@ class PackedPositions(FrameTable):
 
 
 class FramePositions:
-    """Maps one partition's frame indexes to journal positions."""
-
     def __init__(self) -> None:
         self.base = 1
         self.last_index = 0  # The index of the chain's last frame on disk.
@@ -167,11 +160,9 @@ class FramePositions:
 
     @property
     def empty(self) -> bool:
-        """True if the store holds no frame of this partition."""
         return not self._older and not len(self._chain)
 
     def at(self, index: int) -> Position | None:
-        """Return the position of the frame at `index`, or None if the store does not hold it."""
         with self._lock:
             if (held := self._held(index)) is None:
                 return None
@@ -219,11 +210,9 @@ class FramePositions:
         return (places, index - first) if index < first + len(places) else None
 
     def segments(self) -> set[int]:
-        """Return the segments that have any of the frames."""
         return self._chain.segments().union(*(places.segments() for _, places in self._older))
 
     def estimated_bytes(self) -> int:
-        """Return the approximate size of the frames."""
         with self._lock:
             return self._chain.estimated_bytes() + sum(places.estimated_bytes() for _, places in self._older)
 

@@ -106,7 +106,6 @@ async def open_journal(
 
 
 def watch_unusable_store(config: StoreConfig) -> UnusableStoreWatcher | None:
-    """Return a watcher that detects when unusable Redis data has changed, or None for a file store."""
     if not config.url:
         return None
     from trilogue.actors.journal.media.redis import UnusableStoreWatcher

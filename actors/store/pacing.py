@@ -52,8 +52,6 @@ class Slice(NamedTuple):
 
 
 class Pacing:
-    """Computes the pauses in one store's background work."""
-
     def __init__(self, now_s: float = 0.0) -> None:
         self._behind_since_s: float | None = None
         self._lowest_frames: int | None = None  # The smallest indexing backlog since indexing fell behind.
@@ -61,13 +59,11 @@ class Pacing:
         self._burst_began_s = now_s
 
     def wrote(self, now_s: float) -> None:
-        """Note that the store has just written."""
         if now_s - self.wrote_at_s >= QUIET_S_MIN:
             self._burst_began_s = now_s
         self.wrote_at_s = now_s
 
     def is_busy(self, now_s: float) -> bool:
-        """Return whether the store counts as writing."""
         burst_s = self.wrote_at_s - self._burst_began_s
         return now_s - self.wrote_at_s < min(max(burst_s, QUIET_S_MIN), QUIET_S_MAX)
 
@@ -142,7 +138,6 @@ class StoreBacklog:
         self._used = max(growing_s / GROWING_S_MAX, grown_bytes / self._allowed_bytes, done.merges_lag)
 
     def sweep_began(self, log: int, written_bytes: int) -> None:
-        """Note the request for a sweep's first page."""
         self._sweeps[log] = _Sweep(written_bytes, self._credit_bytes)
 
     def swept(self, log: int, sessions: int, records: int, now_s: float, *, is_last: bool) -> None:

@@ -40,8 +40,6 @@ FRAME_COST_BYTES: Final = 4 * 1024
 
 
 class Reclaimable:
-    """Counts the reclaimable bytes of one store's journal."""
-
     def __init__(self, journal: Journal, held: StoreContents, indexes: IndexManager) -> None:
         self._journal = journal
         self._held = held

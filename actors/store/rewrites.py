@@ -12,8 +12,6 @@ from trilogue.actors.journal.control_records import Position
 
 
 class _Changed(NamedTuple):
-    """The range of a log's frames that compactions of one segment have changed, and the number of the last such compaction."""
-
     first: int
     last: int
     compaction: int

@@ -29,8 +29,6 @@ type InThread = Callable[[Callable[[], Any]], Awaitable[Any]]
 
 
 class ScrubTarget(NamedTuple):
-    """A stored frame's key and position."""
-
     key: FrameKey
     position: Position
 
@@ -43,7 +41,6 @@ class FramesOnDisk:
         self._places = places
 
     def partitions(self) -> Sequence[int]:
-        """Return the partitions that have frames in this store."""
         return [partition for partition in self._states if partition in self._places]
 
     def following(self, partition: int, frame_index: int) -> ScrubTarget | None:
@@ -55,7 +52,6 @@ class FramesOnDisk:
         return self.stored(partition, link.last) if link is not None else None
 
     def stored(self, partition: int, frame_index: int) -> ScrubTarget | None:
-        """Return the committed frame at `frame_index`, or None."""
         state = self._states.get(partition)
         places = self._places.get(partition)
         if state is None or places is None or not state.base <= frame_index <= state.committed_upto:
@@ -84,7 +80,6 @@ class ScrubRound:
         self._due_s = 0.0
 
     def wait_s(self, now_s: float) -> float:
-        """Return the seconds to wait before the next read."""
         return max(0.0, self._due_s - now_s)
 
     def take(self, now_s: float) -> list[ScrubTarget]:
@@ -146,7 +141,6 @@ class Scrubber:
         self.frames_read = 0
 
     async def run(self) -> None:
-        """Scrub in an endless loop."""
         now_s = asyncio.get_running_loop().time
         while True:
             if batch := self._round.take(now_s()):
@@ -161,7 +155,6 @@ class Scrubber:
         self.frames_read += len(batch)
 
     def status(self) -> ScrubberStatus:
-        """Return the scrubber's progress for status output."""
         return {"rounds": self._round.finished, "frames_read": self.frames_read}
 
     def _read(self, batch: Sequence[ScrubTarget]) -> list[tuple[ScrubTarget, str]]:

@@ -148,8 +148,6 @@ def changed_sessions(above: int, upto: int, read_frame: Callable[[int], bytes], 
 
 
 class RetentionSearch:
-    """Finds the frames of one partition that exceed the retention limits."""
-
     def __init__(self, places: FramePositions, read_frame: ReadFrame, frame_bytes_max: int) -> None:
         self._places = places
         self._frame = read_frame

@@ -197,7 +197,6 @@ class WriteQueue:
 
 
 def record_of(write: WriteFence | WriteJoin | WriteFill) -> FenceRecord | JoinRecord | FillRecord:
-    """Convert a write effect into its journal record."""
     if isinstance(write, WriteFill):
         return FillRecord(write.partition, write.frame)
     if isinstance(write, WriteJoin):

@@ -149,8 +149,6 @@ class BulkWork:
 
 
 class AbandonedReads:
-    """Counts the abandoned reads of one link."""
-
     def __init__(self, limits: Limits, tasks: Tasks) -> None:
         self.is_holding = False  # True while new reads must call `wait`.
         self._limits = limits
@@ -166,7 +164,6 @@ class AbandonedReads:
             self._tasks.spawn(self._hold(connection), "trilogue-abandoned-reads")
 
     async def wait(self) -> None:
-        """Wait until reads may be sent again."""
         turn: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._waiting[turn] = None
         try:

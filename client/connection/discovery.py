@@ -96,7 +96,6 @@ class DiscoveredSystem(NamedTuple):
 
     @property
     def trust(self) -> Trust:
-        """The credentials for a connection to this system."""
         return Trust(self.token, tls=self.tls)
 
 
@@ -137,7 +136,6 @@ def add_own(system: OwnSystem, job: str = "") -> None:
 
 
 def remove_own(system: OwnSystem) -> None:
-    """Undo `add_own`."""
     own_systems.remove(system)
     programs.withdraw(id(system))
 
@@ -172,7 +170,6 @@ def namespace_of(name: str) -> str:
 
 
 def name_of_system(namespace: str) -> str:
-    """Return the system name for a Ray namespace; the inverse of `namespace_of`."""
     return namespace.partition("-")[2]
 
 
@@ -287,7 +284,6 @@ def remember(found: DiscoveredSystem, namespace: str, token_file: str = "") -> N
 
 
 def forget(namespace: str) -> None:
-    """Remove a stopped system from the cache."""
     _known.pop(namespace, None)
     programs.withdraw(namespace)
 

@@ -83,8 +83,6 @@ def deliveries_of(batch: wire.ReaderBatch) -> list[Delivery]:
 
 
 class DeliveryListener(Protocol):
-    """The callbacks through which a link notifies a subscription."""
-
     def delivered(self, delivery: Delivery) -> None:
         """Handle newly committed messages. Other subscribers may get the same `Delivery` object."""
 
@@ -99,8 +97,6 @@ class DeliveryListener(Protocol):
 
 
 class ResultListener(Protocol):
-    """The callbacks through which the links notify the callers of durable actors."""
-
     def opened(self, link: PartitionLink) -> None:
         """Handle a link that has just opened. Nothing has been submitted on it yet."""
 
@@ -115,8 +111,6 @@ class ResultListener(Protocol):
 
 
 class PartitionLink:
-    """The connection to one partition's SessionActor."""
-
     def __init__(self, flow: PartitionFlow, links: Links, tasks: Tasks) -> None:
         limits = links.limits
         self.flow = flow
@@ -670,14 +664,12 @@ class Links:
         routes.on_divided = self._divide
 
     def begin(self) -> None:
-        """Start looking up the number of partitions, retrying indefinitely."""
         if self.routes.layout is None:
             self._tasks.spawn(self._discover_partitions(), "trilogue-learn")
         else:
             self._reached(self.routes.layout)
 
     def pump(self) -> None:
-        """Submit the waiting messages of all partitions."""
         if self._end is not None:
             return
         outbox = self._outbox
@@ -829,7 +821,6 @@ class Links:
 
     @property
     def trouble(self) -> str:
-        """A user-facing explanation of why messages cannot be sent, or "" if there is no error."""
         return self._all_trouble(list(self._links.values()))  # Copy the links, since any thread may read this property.
 
     def note(self) -> None:

@@ -20,8 +20,6 @@ ADDRESSES_MARK: Final = "@"
 
 
 class OutboxSystem:
-    """The system of an open outbox file."""
-
     def __init__(self, outbox: FileOutbox, moved_to: str | None) -> None:
         self._outbox = outbox
         self._moved_to = moved_to
@@ -60,7 +58,6 @@ class OutboxSystem:
             self._outbox.belong_to(recorded_id(found) or ADDRESSES_MARK + ",".join(found.addresses), is_moving=False)
 
     def refusal(self, other: OtherSystem) -> OutboxUnusable:
-        """Return the error for a client that has reached another system."""
         return OutboxUnusable(
             f"the outbox {self._outbox.path} belongs to the system {self.id}, but {other.address} is the system "
             f"{other.system}: start or name its own system, or use another file (this one keeps its messages); "

@@ -98,7 +98,6 @@ def _locked_file(new: SystemRecord) -> IO[str] | None:
 
 
 def withdraw(key: Hashable) -> None:
-    """Remove the record with this key, if this process has one."""
     _, file = _records.pop(key, (None, None))
     if file is not None:
         with file, contextlib.suppress(OSError):

@@ -48,7 +48,6 @@ def records_directory() -> Path | None:
 
 
 def all_projects() -> list[Project]:
-    """Return the readable records: first those that are running, and then the newest."""
     found, records = [], records_directory()
     with contextlib.suppress(OSError):
         for path in records.glob("*.json") if records is not None else ():
@@ -122,7 +121,6 @@ def default_run_file(system: str | None = None) -> Path | None:
 
 
 def several_systems(addresses: dict[str, list[str]]) -> UsageError:
-    """Return the error for a choice among the systems with these data directories or names."""
     listed = ", ".join(f"{data} (at {its[0]})" if its else data for data, its in sorted(addresses.items()))
     return UsageError(
         f"several systems could be meant: {listed}; name one with --data DIR in a command, address= in a program, "

@@ -43,8 +43,6 @@ type AskAbout[Item] = Callable[[list[str], Layout], Awaitable[list[Item]]]
 
 
 class Start(int):
-    """The type of `START`."""
-
     __slots__ = ()
 
 
@@ -53,7 +51,6 @@ START: Final[int] = Start(0)
 
 
 def check_after(after: object) -> int:
-    """Return `after` if it is `START` or a seq; raise `InvalidRange` otherwise."""
     return after if isinstance(after, Start) else check_count("after", after, 0, SEQ_MAX)
 
 
@@ -122,7 +119,6 @@ class History:
         since: Since | None = None,
         before: int | None = None,
     ) -> list[Message]:
-        """Implement `Client.history`."""
         check_session(session)
         after = check_after(after)
         if limit is not None:
@@ -247,7 +243,6 @@ class History:
         return page, head
 
     async def trim(self, session: str, before: int) -> int:
-        """Implement `Client.trim`."""
         check_session(session)
         before = check_count("before", before, 1, SEQ_MAX)
 
@@ -259,17 +254,14 @@ class History:
         return await self.links.ask(session, read, wire.Trim(session, before), layout=self.layout)
 
     async def heads(self, sessions: Iterable[str]) -> dict[str, int]:
-        """Implement `Client.heads`."""
         if isinstance(sessions, str):
             raise UsageError(f"heads takes a list of sessions: write heads([{sessions!r}])")
         return await self._of_each(sessions, self._heads_chunk)
 
     async def extents(self, sessions: Iterable[str]) -> dict[str, Extent]:
-        """Return each session's `Extent`."""
         return await self._of_each(sessions, self._extents_chunk)
 
     async def extent(self, session: str) -> Extent:
-        """Like `extents`, for one valid session name."""
         [extent] = await self._extents_chunk([session], self.layout)
         return extent
 
@@ -354,7 +346,6 @@ class History:
         return messages
 
     async def _paced_page(self, session: str, after: int, limit: int, is_continuation: bool) -> tuple[list[Message], int]:
-        """Return a page of messages and the session's last seq, in a small page if the client yields."""
         bulk = self.links.bulk
         window = bulk.pages
         if window.is_on:

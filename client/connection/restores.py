@@ -20,8 +20,6 @@ RESTORED: Final = (
 
 
 class RestoreWatch:
-    """Compares the restore id of each of a client's connections with that of the first."""
-
     def __init__(self) -> None:
         self.restore_id: str | None = None  # None until an actor has been reached, and "" if the system was never restored.
         self.has_noticed = False
@@ -45,10 +43,8 @@ class RestoreWatch:
         return not self.has_noticed
 
     def learn(self, setbacks: object) -> None:
-        """Note the `Setbacks` that a writer has sent."""
         self.setbacks = self.setbacks.including(Setbacks.of(setbacks))
 
     def check(self) -> None:
-        """Raise `ProofOfLoss` if a restore was noticed."""
         if self.has_noticed:
             raise ProofOfLoss(RESTORED)

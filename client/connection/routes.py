@@ -115,8 +115,6 @@ class Dialer:
 
 
 class Route(NamedTuple):
-    """The epoch and address of a partition's writer."""
-
     epoch: int
     address: str
 

@@ -40,7 +40,6 @@ class ClientStateTracker:
 
     @property
     def state(self) -> ClientState:
-        """The current state."""
         return ClientState(self._standing, self._since_s, self._waiting(), self._trouble)
 
     def update(self, trouble: str, reached: bool) -> None:
@@ -59,12 +58,10 @@ class ClientStateTracker:
             self._become(self._standing, trouble)
 
     def begin(self) -> None:
-        """Enter the "connecting" state as the client opens."""
         self._become("connecting", self._trouble)
         self._offline.after(self._offline_after_s)
 
     def end(self, trouble: str) -> None:
-        """Enter the final "offline" state as the client closes."""
         self._offline.stop()
         self._become("offline", trouble)
         self._ended = True
@@ -118,5 +115,4 @@ class States:
         return state
 
     async def aclose(self) -> None:
-        """End the iteration."""
         self._closed = True

@@ -92,8 +92,6 @@ def _if_head(expected_seq: int | None) -> int:
 
 
 class Batches:
-    """Sends the batches and deletions of one client."""
-
     def __init__(self, links: Links, outbox: Outbox, mutations: MutationSender) -> None:
         self._links = links
         self._outbox = outbox
@@ -197,13 +195,11 @@ class Batches:
 
 
 def _digest_of_call(mutation: Mutation, sender: str) -> bytes:
-    """Return a digest that identifies a `send_batch` call."""
     batch = [(body, compared_headers(headers)) for body, headers in mutation.batch]
     return digest_of(msgpack.packb([mutation.session, sender, mutation.if_head, batch]))
 
 
 def _check_outcome(mutation: Mutation, result: MutationResult, key: str | None) -> None:
-    """Raise the error for a refused batch."""
     session = mutation.session
     if result.outcome == MutationOutcome.OVERTAKEN:
         raise UnexpectedSeq(session, mutation.if_head, result.head)

@@ -80,7 +80,6 @@ class Grants:
         self._cached_restore: str | None = None
 
     async def of(self, member: str) -> dict[str, Any]:
-        """Implement `Client.grants`."""
         return {session: shown(grant) for session, grant in sorted((await self.levels(member)).items())}
 
     async def levels(self, member: str) -> Mapping[str, Grant]:

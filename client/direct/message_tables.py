@@ -17,7 +17,6 @@ CALLS_DECODED_IN_LOOP_MAX: Final = 1_000
 
 
 async def table_of(history: History, tables: Tables, sessions: str | Iterable[str], after: int, limit: int | None) -> pa.Table:
-    """Return the selected messages, with the column `call`."""
     if isinstance(sessions, str) and not has_wildcards(sessions):
         return await _with_calls(await tables.table(sessions, after, limit))
     texts, limit = check_texts(sessions), None if limit is None else check_count("limit", limit, 1, SEQ_MAX)

@@ -60,7 +60,6 @@ class Channel(NamedTuple):
     epoch: int
 
     def sender_id(self, sender: str) -> str:
-        """Return the id that `sender` has on this channel."""
         return sender_id_of(sender, self.outbox_id)
 
 
@@ -81,7 +80,6 @@ class MutationSender:
         return result._replace(outcome=MutationOutcome.DONE) if result.outcome == MutationOutcome.DUPLICATE else result
 
     def take_channel(self) -> Channel:
-        """Return a channel for the caller's sole use."""
         return self._channels.pop() if self._channels else Channel(RELAYED + secrets.token_hex(_CHANNEL_BYTES), 0)
 
     async def on_channel(
@@ -172,12 +170,10 @@ class MutationSender:
 
 
 def creator_id(sender: str, life: int) -> str:
-    """Return the sender id that a session has if `sender` has created it in this life."""
     return producer_id_of(sender, _CREATOR, life)
 
 
 def forgetter_id(life: int) -> str:
-    """Return the sender id that a session has if this life of it was forgotten."""
     return producer_id_of("operator", _FORGETTER, life)
 
 

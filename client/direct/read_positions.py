@@ -63,7 +63,6 @@ class UnreadCount(NamedTuple):
 
 
 def depth_for(rooms: int) -> int:
-    """Return the depth of the counts of a member with this many rooms."""
     return max(COUNTED_MESSAGES_MIN, min(COUNTED_MESSAGES_MAX, MEMBER_COUNTED_MESSAGES_MAX // max(rooms, 1)))
 
 
@@ -74,7 +73,6 @@ def _shared(sender: str) -> str:
 
 
 def may_hold_receipts(session: str) -> bool:
-    """Return whether the bodies of the session's messages decide which of them count."""
     return session.endswith("/seen")
 
 
@@ -93,7 +91,6 @@ def senders_of(messages: Iterable[Message]) -> list[str | None]:
 
 
 def unread_among(senders: Sequence[str | None], member: str) -> int:
-    """Return how many of the messages with these senders count for the member."""
     return len(senders) - senders.count(member) - senders.count(None)
 
 
@@ -109,15 +106,12 @@ class CountedRoom:
         self.senders: list[str | None] = []  # Of the messages up to `head`.
 
     def trimmed(self, first_seq: int) -> None:
-        """Note the first available seq."""
         self.first_seq = max(self.first_seq, first_seq)
 
     def available_after(self, position: int) -> int:
-        """Return the number of available messages after a position."""
         return max(0, self.head - max(position, self.first_seq - 1))
 
     def unread(self, member: str, position: int, depth: int) -> UnreadCount:
-        """Count with the known senders."""
         available = self.available_after(position)
         senders = self.senders[max(0, len(self.senders) - min(available, depth)) :]
         return UnreadCount(unread_among(senders, member), len(senders) < available)
@@ -149,7 +143,6 @@ async def preview_of(history: History, room: CountedRoom, head: int) -> Message 
 
 
 async def counted_rooms(history: History, sessions: Iterable[str]) -> list[CountedRoom]:
-    """Return each session with its available seqs."""
     return [CountedRoom(name, one.first_available, one.last_seq) for name, one in (await history.seek(sessions, EPOCH)).items()]
 
 
@@ -205,8 +198,6 @@ class _Cached(NamedTuple):
 
 
 class Positions:
-    """Reads and writes members' read positions for one client."""
-
     def __init__(self, history: History, mutations: MutationSender) -> None:
         self._history = history
         self._mutations = mutations
@@ -215,7 +206,6 @@ class Positions:
         self._weight = 0
 
     async def read(self, member: str, positions: Mapping[str, int | None]) -> None:
-        """Implement `Client.read` for several sessions."""
         known = await self._prepare(member, positions)
         new = {
             name: None if seq is None else known.at_least_left(name, seq)
@@ -245,7 +235,6 @@ class Positions:
         raise Unavailable(_CONTESTED.format(member))
 
     async def set_room(self, member: str, session: str, muted: object, hidden: object) -> None:
-        """Implement `Client.set_room`."""
         if check_session(session).startswith(HIDDEN):
             raise InvalidSession(f"session {session!r} is internal, so it is no room")
         if not {type(muted), type(hidden)} <= {bool, type(None)} or muted is hidden is None:

@@ -47,8 +47,6 @@ _SENDER: Final = "$"
 
 
 class _Sink[T](Protocol):
-    """Builds a value from its pieces."""
-
     def write(self, piece: bytes, /) -> object: ...
     def getvalue(self) -> T: ...
 
@@ -64,18 +62,14 @@ class ValueHeader(NamedTuple):
 
     @property
     def ref(self) -> ValueRef:
-        """The value's reference."""
         return ValueRef(self.digest, self.size_bytes)
 
     @property
     def pieces(self) -> int:
-        """The number of the value's pieces."""
         return -(-self.size_bytes // self.piece_bytes)
 
 
 class ValueUse(IntEnum):
-    """What a `ValueNote` says."""
-
     LEASE = 0  # A call or a schedule that refers to the value is about to be stored.
     ARGUMENTS = 1  # The call `seq` refers to the value. This ends one lease.
     RESULT = 2  # The value is about to become the outcome of the call `seq`.

@@ -61,8 +61,6 @@ class _Write(NamedTuple):
 
 
 class Writes:
-    """The conditional writes of one client."""
-
     def __init__(self, history: History, tasks: Tasks) -> None:
         self._links = history.links
         self._limits = history.links.limits

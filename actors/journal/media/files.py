@@ -76,7 +76,6 @@ class FilesMedium:
     # ------------------------------------------------------------------ the identity
 
     def read_identity(self) -> bytes | None:
-        """Return the contents of `store.json`, or None if it does not exist."""
         try:
             return (self.directory / IDENTITY).read_bytes()
         except FileNotFoundError:
@@ -90,7 +89,6 @@ class FilesMedium:
             path.unlink(missing_ok=True)
 
     def write_identity(self, identity: Identity) -> None:
-        """Durably replace `store.json`."""
         temporary = self.directory / f"{IDENTITY}.tmp"
         try:
             with open(temporary, "wb", opener=private) as file:
@@ -162,7 +160,6 @@ class FilesMedium:
             raise _unreadable(error, path, offset) from error
 
     def damaged(self, segment: int, offset: int, what: str) -> Corrupt:
-        """Return a `Corrupt` error that names the file."""
         return _corrupt(segment_path(self.directory, segment) if segment else self.directory / IDENTITY, offset, what)
 
     # ------------------------------------------------------------------ writing
@@ -278,7 +275,6 @@ class FilesMedium:
         self.capacity = capacity
 
     def draft(self, segment: int) -> FileDraft:
-        """Start a new version of the segment in a temporary file."""
         return FileDraft(self.directory, segment, self._close_kept, self.reserve)
 
     # ------------------------------------------------------------------ monitoring
@@ -344,11 +340,9 @@ class FileDraft:
         return os.fstat(fd).st_size
 
     def read(self, segment: int, offset: int, size: int, *, cached: bool = True) -> bytes:
-        """Read from the new file."""
         return _read_all(self._file.fileno(), self._temporary, offset, size)
 
     def damaged(self, segment: int, offset: int, what: str) -> Corrupt:
-        """Return a `Corrupt` error that names the temporary file."""
         return _corrupt(self._temporary, offset, what)
 
     def take_place(self) -> None:
@@ -379,13 +373,11 @@ def segment_path(directory: Path, segment: int) -> Path:
 
 
 def segments_in(directory: Path) -> list[int]:
-    """Return the numbers of the segment files in a directory, in order."""
     found = (_NAME.fullmatch(name) for name in os.listdir(directory))
     return sorted(int(match[1]) for match in found if match)
 
 
 def disk_error(error: OSError, what: str) -> JournalFull | JournalBroken:
-    """Convert an `OSError` from a write or sync to `JournalFull` if space ran out, and to `JournalBroken` otherwise."""
     if error.errno in _FULL:
         return JournalFull(f"{what}: {error.strerror}; free some space, then start the store again")
     return JournalBroken(f"{what}: {error.strerror}; {_ENDS}")

@@ -117,7 +117,6 @@ return 1
 
 
 def store_key(cluster: str, name: str) -> str:
-    """Return the Redis key of a store's hash."""
     return f"trilogue:{{{cluster[:ID_CHARACTERS]}/{name}}}"
 
 
@@ -186,8 +185,6 @@ def write_witness(directory: Path, witness: Witness, *, durably: bool) -> None:
 
 
 class RedisMedium:
-    """The log of the store `name` on a Redis server."""
-
     def __init__(
         self,
         address: RedisAddress,
@@ -239,7 +236,6 @@ class RedisMedium:
     # ------------------------------------------------------------------ the identity
 
     def read_identity(self) -> bytes | None:
-        """Return the `identity` field of the store's hash."""
         stored: bytes | None = self._reads.ask("HGET", self._key, "identity")
         self._store = _store_in(stored) or self._store
         return stored
@@ -308,7 +304,6 @@ class RedisMedium:
     # ------------------------------------------------------------------ reading
 
     def segments(self) -> list[int]:
-        """Return the segment numbers, based on the count in the store's hash."""
         return list(range(1, int(self._reads.ask("HGET", self._key, "segments") or 0) + 1))
 
     def sync(self, segment: int) -> int:

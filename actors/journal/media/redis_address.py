@@ -21,8 +21,6 @@ _OPTION: Final = re.compile(r"[a-z_]{1,20}")
 
 
 class RedisAddress(NamedTuple):
-    """The address of one database on a Redis server, or on the cluster that the server belongs to."""
-
     host: str
     port: int
     database: int = 0
@@ -58,7 +56,6 @@ class RedisClusterNode(NamedTuple):
 
 
 def is_redis(url: str) -> bool:
-    """Return True if the URL has a Redis scheme."""
     return url.partition("://")[0].lower() in SCHEMES and "://" in url
 
 

@@ -165,7 +165,6 @@ class RedisConnection:
         return text
 
     def close(self) -> None:
-        """Close the connection permanently."""
         self.lost = True
         with contextlib.suppress(exceptions.RedisError, OSError):
             self._connection.disconnect()
@@ -336,7 +335,6 @@ class RedisServerInfo(NamedTuple):
 
     @property
     def bytes_free(self) -> int | None:
-        """The free memory in bytes, or None if `maxmemory` is not set."""
         return max(0, self.memory_max - self.memory_used) if self.memory_max else None
 
     @property
@@ -480,7 +478,6 @@ class RedisReserve:
         self._taken_bytes = 0
 
     def note(self, server: RedisServerInfo) -> None:
-        """Take note of the server's current memory."""
         self._server = DiskUsage(server.memory_max, server.bytes_free or 0)
         if server.has_room:
             self._taken_bytes = 0

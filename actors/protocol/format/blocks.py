@@ -42,7 +42,6 @@ type Messages = Sequence[Batch | Sequence[Any]]
 
 
 def blocks_of(batch: Batch) -> list[Batch]:
-    """Divide a batch into blocks."""
     if len(batch) == 1:
         return [batch]
     sizes = map(len, batch.bodies)
@@ -207,7 +206,6 @@ def of_one_session(parts: Sequence[ReaderBatch]) -> ReaderBatch:
 
 
 def sessions_in(messages: Messages) -> Iterator[str]:
-    """Yield the session of each run or row."""
     for one in messages:
         sessions = one.sessions if isinstance(one, Batch) else one[SESSION]
         yield from (sessions,) if isinstance(sessions, str) else sessions

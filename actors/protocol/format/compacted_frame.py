@@ -71,7 +71,6 @@ _FLAGS_AT: Final = 6
 
 
 def is_compacted(frame: bytes | memoryview) -> bool:
-    """Return whether an intact frame is compacted."""
     return frame[_FLAGS_AT] == FLAG_COMPACTED
 
 
@@ -141,7 +140,6 @@ def last_stored(frame: bytes | memoryview) -> int | None:
 
 
 def holds_only_watermarks(frame: bytes | memoryview) -> bool:
-    """Return whether an intact frame has no records other than those that retention logs."""
     return all(item[KIND] in (FLOOR, EXPIRY, INHERITED, FOLD) for item, _, _ in items_of(frame))
 
 
@@ -197,14 +195,12 @@ def compact_frame(
 
 
 def with_records(frame: bytes, records: Iterable[Sequence[Any]]) -> bytes:
-    """Return a compacted frame with the frame's original header and these records."""
     at = records_at(frame)
     header = frame[at - HEADER_BYTES : at]
     return _encode(header, header + pack_records(as_stored(records)), 0, 0)
 
 
 def encode_at_location(frame: bytes, segment: int, offset: int) -> bytes:
-    """Re-encode a compacted frame for the given location in a journal."""
     at = records_at(frame)
     return _encode(
         bytes(frame[HEADER_BYTES:at]), bytes(frame[HEADER_BYTES:at]) + bytes(payload_of_records(frame)), segment, offset

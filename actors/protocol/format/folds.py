@@ -112,7 +112,6 @@ class FoldedNumbers:
         return len(self._sizes) >= pieces_max or self.name_bytes >= FULL_NAME_BYTES
 
     def add(self, sender_id: str, first_n: int, size: int) -> None:
-        """Add the session's next record."""
         last_n = first_n + size - 1 if size > 0 else first_n
         if (place := self._places.get(sender_id)) is None:
             place = self._places[sender_id] = len(self.senders)
@@ -129,7 +128,6 @@ class FoldedNumbers:
         self._sizes.append(size)
 
     def packed(self) -> bytes:
-        """Return the value of `Fold.packed`."""
         return zlib_ng.compress(msgpack.packb([self.senders, self._who, self._sizes, [*self._jumps.items()]]))
 
     def runs(self, fold: Fold) -> Iterator[tuple[str, range]]:
@@ -224,7 +222,6 @@ class Link(NamedTuple):
 
     @classmethod
     def of(cls, header: Header) -> Link:
-        """Return the place of a frame or a span."""
         return cls(header.first, header.index, header.prev_crc, header.header_crc)
 
 

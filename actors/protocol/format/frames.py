@@ -56,17 +56,14 @@ class Header(NamedTuple):
 
     @property
     def frame_bytes(self) -> int:
-        """The size of the whole frame in bytes, including padding."""
         return HEADER_BYTES + padded(self.payload_bytes)
 
     @property
     def is_span(self) -> bool:
-        """Whether this is a header of a span."""
         return self.version == SPAN_VERSION
 
     @property
     def first(self) -> int:
-        """The index of the first frame that this header stands for."""
         return self.committed_upto + 1 if self.version == SPAN_VERSION else self.index
 
 
@@ -86,7 +83,6 @@ def payload_crc_in(header: bytes | memoryview) -> int:
 
 
 def padded(size: int) -> int:
-    """Round `size` up to the frame alignment."""
     return (size + ALIGNMENT - 1) // ALIGNMENT * ALIGNMENT
 
 

@@ -67,7 +67,6 @@ type Change = Grant | NewLevel | None
 
 
 def level_in(grant: Grant | NewLevel) -> Level:
-    """Return what the grant allows."""
     return grant if isinstance(grant, str) else grant.level
 
 
@@ -152,7 +151,6 @@ def ending_body(session: str) -> bytes:
 
 
 def is_ending(body: bytes) -> bool:
-    """Return whether the message comes from `ending_body`."""
     return "ended" in update_in(body)
 
 
@@ -227,7 +225,6 @@ class GrantTable:
         return changed
 
     def copy(self) -> GrantTable:
-        """Return a copy of this complete table."""
         table = GrantTable()
         table.levels = self.levels.copy()
         table.upto = self.upto
@@ -248,7 +245,6 @@ class GrantTable:
         return [*_bodies(self.levels, {"upto": self.upto}, sessions_max)]
 
     def _applied(self, changes: dict[str, Change], snapshot_upto: object) -> Iterator[tuple[str, Grant | None]]:
-        """Yield the grants that a message results in."""
         seen = self._changed
         is_snapshot = snapshot_upto is not None
         if is_snapshot and (seen is None or type(snapshot_upto) is not int or snapshot_upto < self._trimmed):

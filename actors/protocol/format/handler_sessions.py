@@ -108,7 +108,6 @@ class LogKind(StrEnum):
 
 
 def alarms_prefix(group: str) -> str:
-    """Return the prefix of the sessions that hold a group's alarms."""
     return f"{ALARMS}{group}/"
 
 
@@ -144,12 +143,10 @@ def name_in_partition(name: str, partition: int, partitions: int) -> str:
 
 
 def move_state_name(partition: int, partitions: int) -> str:
-    """Return the name of the session that holds a partition's `MoveState`."""
     return name_in_partition(MOVE_STATE, partition, partitions)
 
 
 def class_of(actor: str) -> str:
-    """Return the name of the class in an actor's session name."""
     return actor.partition("/")[0]
 
 
@@ -162,17 +159,14 @@ def values_marker(class_name: str, partition: int, partitions: int) -> str:
 
 
 def values_of_class(class_name: str) -> str:
-    """Return the prefix of the sessions that hold the large values of a class's actors."""
     return VALUES + blake2b(class_name.encode(), digest_size=6).hexdigest()
 
 
 def values_of(actor: str) -> str:
-    """Return the prefix of the sessions that hold an actor's large values."""
     return values_of_class(class_of(actor)) + blake2b(actor.encode(), digest_size=8).hexdigest()
 
 
 def value_name(actor: str, digest: bytes, partitions: int) -> str:
-    """Return the name of the session that holds the actor's large value with this digest."""
     name = f"{values_of(actor)}{digest[:16].hex()}/{_name_in_same_slot(actor)}"
     return name_in_partition(name, partition_of(actor, partitions), partitions)
 
@@ -231,7 +225,6 @@ def archive_identity_in(body: bytes) -> int:
 
 
 def has_timers(body: bytes) -> bool:
-    """Return whether a commit has timers."""
     try:
         return bool(msgpack.unpackb(body, strict_map_key=False, use_list=False)[TIMERS_FIELD])
     except ValueError, TypeError, LookupError, msgpack.UnpackException:
@@ -239,7 +232,6 @@ def has_timers(body: bytes) -> bool:
 
 
 def may_be_actor(session: str) -> bool:
-    """Return whether the name has the form of an actor's session."""
     return "/" in session and not session.startswith(HIDDEN)
 
 

@@ -122,7 +122,6 @@ def _size_of(text: object, what: str) -> int:
 
 
 def unpack_headers(packed: bytes) -> dict[str, str]:
-    """Return the headers that `pack_headers` has packed."""
     return msgpack.unpackb(packed) if packed else {}
 
 
@@ -173,12 +172,10 @@ def check_packed(column: list[Any]) -> None:
 
 
 def body_in(content: Content) -> bytes:
-    """Return a message's body without its headers."""
     return content.body if isinstance(content, HeadedBody) else content
 
 
 def content_of(body: bytes, packed: bytes) -> Content:
-    """Return a body together with its packed headers, which may be empty."""
     return HeadedBody(body, packed) if packed else body
 
 

@@ -61,7 +61,6 @@ def marker_in(frame: bytes) -> Inherited | Sealed | None:
 
 
 def ending_of(frame: bytes) -> Inherited | Sealed | None:
-    """Return the record by which a log that ends with this frame takes no messages, or None if it takes them."""
     marker = marker_in(frame)
     return None if isinstance(marker, Inherited) and marker.is_last else marker
 

@@ -45,7 +45,6 @@ class Mark(NamedTuple):
 
     @property
     def header_crc(self) -> int:
-        """The frame's CRC, or 0 if it was unknown."""
         return self.crc & (1 << _CRC_BITS) - 1
 
     def predates(self, epoch: int) -> bool:

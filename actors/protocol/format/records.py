@@ -94,8 +94,6 @@ RUN_FIELDS: Final = 8
 
 
 class Run(NamedTuple):
-    """Consecutive messages of one sender in one session."""
-
     kind: int
     session: str
     sender_id: str
@@ -107,7 +105,6 @@ class Run(NamedTuple):
 
     @property
     def headers(self) -> Sequence[bytes]:
-        """The packed headers of each message, or nothing if no message has any."""
         return ()
 
 
@@ -118,7 +115,6 @@ class HeadedRun(Run):
 
     @property
     def headers(self) -> Sequence[bytes]:
-        """The packed headers of each message."""
         return self[-1]
 
     def __repr__(self) -> str:
@@ -151,8 +147,6 @@ class Alias(NamedTuple):
 
 
 class TrimRecord(NamedTuple):
-    """A log record that removes the session's messages below the seq `before`."""
-
     kind: int
     session: str
     before: int
@@ -160,8 +154,6 @@ class TrimRecord(NamedTuple):
 
 
 class LowWatermark(NamedTuple):
-    """A log record that removes all messages, of every session, in the frames up to `upto`."""
-
     kind: int
     upto: int
     stored_at_us: int
@@ -230,8 +222,6 @@ NO_PROPERTIES = Properties()
 
 
 class Revised(NamedTuple):
-    """A log record that sets the session's properties."""
-
     kind: int
     session: str
     properties: Properties
@@ -343,7 +333,6 @@ def items_in(record: Any) -> list[Any]:
 
 
 def run_starts(batch: Batch) -> list[int]:
-    """Return the row with which each of the batch's runs begins."""
     sessions, rows = batch.sessions, len(batch.bodies)
     is_new: Iterable[object] | None = None
     if isinstance(sessions, list) and all(is_new := [*map(ne, sessions[1:], sessions)]):
@@ -517,7 +506,6 @@ _LAYOUTS: Final = {
 
 
 def stored_at_of(item: list[Any]) -> int:
-    """Return the time in a record's array."""
     stored_at_us: int = item[STORED_AT_US] if item[KIND] in (RUN, KEYED, GONE) else unpack_record(item).stored_at_us
     return stored_at_us
 
@@ -545,7 +533,6 @@ def readable_run(item: Sequence[Any]) -> Run:
 
 
 def size_of(run: Run) -> int:
-    """Return the total size of a run's bodies and headers, in bytes."""
     size = sum(map(len, run[BODIES]))
     return size if len(run) == RUN_FIELDS else size + sum(map(len, run.headers))
 

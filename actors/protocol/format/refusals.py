@@ -73,7 +73,6 @@ _ERRORS: Final[dict[int, type[TrilogueError]]] = {
 
 
 def error_of(code: int, text: str) -> TrilogueError:
-    """Return the user-facing error for a refusal."""
     return _ERRORS.get(code, Unavailable)(text)
 
 
@@ -83,5 +82,4 @@ def is_final(code: int) -> bool:
 
 
 def has_moved(code: int) -> bool:
-    """Return whether the code means that another SessionActor now owns the partition."""
     return code in (Code.NOT_HERE, Code.DEPOSED)

@@ -223,10 +223,8 @@ def stored_kind_of(session: str) -> StoredKind | None:
 
 
 def prefixes_in(*scopes: Reach) -> tuple[str, ...]:
-    """Return the prefixes of all kinds with these scopes."""
     return (*dict.fromkeys(kind.prefix for kind in STORED_KINDS if kind.scope in scopes),)
 
 
 def kinds_of_groups(eraser: Eraser) -> list[StoredKind]:
-    """Return the kinds that belong to a group, and that `eraser` removes."""
     return [kind for kind in STORED_KINDS if kind.suffixes and eraser in kind.erased_by]

@@ -30,18 +30,15 @@ class Watermarks(NamedTuple):
 
     @classmethod
     def of(cls, floor: int, expiries: Iterable[Iterable[Sequence[Any]]]) -> Watermarks:
-        """Rebuild watermarks from plain arrays."""
         return cls(floor, tuple(tuple(map(ExpiryRule._make, rules)) for rules in expiries))
 
     def raised(self, rules: Sequence[ExpiryRule]) -> Watermarks:
-        """Return the watermarks after an EXPIRY record with these rules."""
         known = {_shape(one): one for one in self.expiries}
         before = known.get(_shape(rules), rules)
         known[_shape(rules)] = now = tuple(map(max, before, rules))
         return Watermarks(self.floor, tuple(one for one in known.values() if one is now or not _supersedes(now, one)))
 
     def rules_of(self, session: str) -> list[ExpiryRule]:
-        """Return the EXPIRY rules that remove messages of this session."""
         found = (next((one for one in rules if matches(session, one.pattern)), None) for rules in self.expiries)
         return [rule for rule in found if rule is not None and rule.upto > self.floor]
 

@@ -72,8 +72,6 @@ class ValueFound(NamedTuple):
 
 
 class ValueWritten(NamedTuple):
-    """The write succeeded with this version."""
-
     version: int
 
 
@@ -117,14 +115,10 @@ class FetchVoterSetEffect(NamedTuple):
 
 
 class ProposalDoneEffect(NamedTuple):
-    """The operation has finished with `outcome`."""
-
     outcome: Outcome
 
 
 class VoteEvent(NamedTuple):
-    """The acceptor on the store `name` has responded."""
-
     ask: int
     name: str
     vote: Vote
@@ -208,7 +202,6 @@ class Proposal:
         return [SendPrepareEffect(self._new_request(), voter_set, self._key, self._ballot)]
 
     def handle(self, event: Event) -> list[Effect]:
-        """Process one acceptor's response and return the resulting effects."""
         if self._lookup is not None:
             return self._from_lookup(self._lookup.handle(event))
         if (

@@ -61,8 +61,6 @@ class Value(NamedTuple):
 
 
 class AcceptorCell(NamedTuple):
-    """The state that one acceptor stores for one key under one voter set."""
-
     promised: Ballot
     accepted: Ballot
     value: Value | None
@@ -122,7 +120,6 @@ class Ballots:
 
 
 def check_key(key: Any) -> str:
-    """Return `key` if it is a valid register key; raise `ProtocolError` otherwise."""
     if isinstance(key, str) and 0 < len(key.encode("utf-8", "replace")) <= KEY_BYTES_MAX:
         return key
     raise ProtocolError(f"a register key must be a str of 1 to {KEY_BYTES_MAX} bytes")
@@ -164,18 +161,14 @@ class VoterSet(NamedTuple):
 
 
 class KnownVoterSets:
-    """The voter sets that a process knows, by number."""
-
     def __init__(self) -> None:
         self._known: dict[int, VoterSet] = {}
 
     @property
     def newest(self) -> VoterSet | None:
-        """The known voter set with the highest number, or None if none is known."""
         return self._known[max(self._known)] if self._known else None
 
     def get(self, number: int) -> VoterSet | None:
-        """Return the voter set with this number, or None if it is unknown."""
         return self._known.get(number)
 
     def learn(self, voter_set: VoterSet) -> bool:
@@ -189,7 +182,6 @@ def founders_of(stores: Sequence[str]) -> tuple[str, ...]:
 
 
 def is_voter(voter_set: VoterSet | None, acceptor: str) -> bool:
-    """Return whether this acceptor id belongs to the voter set."""
     return voter_set is not None and acceptor in voter_set.acceptors.values()
 
 
@@ -209,14 +201,12 @@ def rescued(number: int, acceptors: Mapping[str, str]) -> VoterSet:
 
 
 def following(voter_set: VoterSet, acceptors: Mapping[str, str]) -> VoterSet:
-    """Return the successor of a voter set, with the given acceptors."""
     require(0 < len(acceptors) <= ACCEPTORS_MAX, "a voter set has 1 to {} acceptors", ACCEPTORS_MAX)
     require(len(set(acceptors.values())) == len(acceptors), "two stores of a voter set share one acceptor id")
     return VoterSet(voter_set.number + 1, dict(acceptors))
 
 
 def encode_voter_set(voter_set: VoterSet) -> bytes:
-    """Encode a voter set as msgpack."""
     data: bytes = msgpack.packb([voter_set.number, dict(sorted(voter_set.acceptors.items()))], use_bin_type=True)
     return data
 

@@ -70,12 +70,10 @@ def _in_flight_bytes(total_bytes: int, logs: int) -> int:
 
 
 def reserve_bytes(total_bytes: int, segment_bytes: int, used_bytes: int, logs: int) -> int:
-    """Return the size of the reserve of a store whose journal has `used_bytes` of `logs` logs."""
     return METADATA_BYTES + min(used_bytes, segment_bytes + _in_flight_bytes(total_bytes, logs)) // MIB * MIB
 
 
 def margin_bytes(total_bytes: int) -> int:
-    """Return the margin on a disk of this size."""
     return min(max(MARGIN_BYTES_MIN, total_bytes // 64), MARGIN_BYTES_MAX, total_bytes // 8)
 
 
@@ -86,7 +84,6 @@ def is_full(usage: DiskUsage, *, was_full: bool) -> bool:
 
 
 def lacks_inodes(free_inodes: int | None, *, was_full: bool) -> bool:
-    """Return whether the store counts as full for lack of inodes."""
     return free_inodes is not None and free_inodes < (2 * MARGIN_INODES if was_full else MARGIN_INODES)
 
 

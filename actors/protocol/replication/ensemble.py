@@ -206,11 +206,9 @@ class _ReplicaChoice:
         return self._machines.get(key, key)
 
     def _neighbours(self, store: Replica, replicas: Iterable[Replica]) -> int:
-        """Return how many of the replicas are on this store's machine."""
         return sum(self._machine_of(one.key) == self._machine_of(store.key) for one in replicas)
 
     def _in_zone(self, store: Replica, replicas: Iterable[Replica]) -> int:
-        """Return how many of the replicas are in this store's zone."""
         zones = self._options.zones or {}
         return sum(zones.get(one.name, one.key) == zones.get(store.name, store.key) for one in replicas)
 
@@ -233,7 +231,6 @@ def with_range(ranges: tuple[Range, ...], first: int, members: tuple[Replica, ..
 
 
 def merged(ranges: tuple[Range, ...]) -> tuple[Range, ...]:
-    """Merge the log's last two frame ranges into one range with the newer range's replicas."""
     return (*ranges[:-2], Range(ranges[-2].first, ranges[-1].members))
 
 
@@ -254,8 +251,6 @@ def laggards(stored: Mapping[str, int]) -> frozenset[str]:
 
 
 class ReplicaMove(NamedTuple):
-    """The replica on `source` moves to `target`."""
-
     source: Replica
     target: Replica
 
@@ -299,12 +294,10 @@ class StallDetector:
 
     @property
     def patience_ms(self) -> int:
-        """How long a store may currently block commits."""
         least_ms = self._limits.member_lag_ms
         return min(max(least_ms, WAITS_TOLERATED * max(self._longest_ms.values(), default=0)), PATIENCE_FACTOR_MAX * least_ms)
 
     def mark_unjoined(self, stores: Collection[str], now_ms: int) -> None:
-        """Record that these stores have not joined in time."""
         self.stalled |= dict.fromkeys(stores, now_ms)
         self.unjoined.update(stores)
 

@@ -88,8 +88,6 @@ UNKNOWN = -1
 
 
 class LogWriter:
-    """Writes one partition's log during one epoch."""
-
     def __init__(
         self,
         *,
@@ -162,12 +160,10 @@ class LogWriter:
 
     @property
     def members(self) -> tuple[Replica, ...]:
-        """The current replicas."""
         return self.record.ranges[-1].members
 
     @property
     def committed_crc(self) -> int:
-        """The header CRC of the last committed frame."""
         return self._committed_crc
 
     @property
@@ -221,7 +217,6 @@ class LogWriter:
         return [member.name for key, member in self._up.items() if key not in unfit]
 
     def handle(self, event: object) -> list[Effect]:
-        """Process one event and return the resulting effects."""
         match event:
             case FramesStoredEvent():
                 upto = self.stored(*event)
@@ -395,7 +390,6 @@ class LogWriter:
         return match
 
     def _send_from(self, store: str, match: int) -> list[Effect]:
-        """Send the store the frames after `match`, and add it to the recipients of new frames."""
         self.connected = (*(key for key in self.connected if key != store), store)
         rest = [frame.data for frame in self._frames if frame.frame_index > match]
         return [SendFrames((store,), rest)] if rest else []

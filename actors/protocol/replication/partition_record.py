@@ -30,12 +30,10 @@ class Replica(NamedTuple):
 
     @property
     def identity(self) -> Identity:
-        """The store's UUID and incarnation."""
         return (self.store, self.incarnation)
 
     @property
     def key(self) -> str:
-        """The identity as a single string."""
         return f"{self.store}.{self.incarnation}"
 
 
@@ -47,8 +45,6 @@ class Range(NamedTuple):
 
 
 class PartitionRecord(NamedTuple):
-    """A partition's current writer and the location of its log."""
-
     epoch: int
     writer: str
     address: str
@@ -56,7 +52,6 @@ class PartitionRecord(NamedTuple):
 
 
 def record_key(partition: int) -> str:
-    """Return the partition's key in the register."""
     return f"partition/{partition}"
 
 

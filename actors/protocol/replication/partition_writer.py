@@ -90,7 +90,6 @@ class PartitionWriter:
 
     @property
     def epoch(self) -> int:
-        """The writer's epoch, or 0 if it has none yet."""
         return self._stage.epoch
 
     @property
@@ -116,7 +115,6 @@ class PartitionWriter:
         return effects
 
     def handle(self, event: Event) -> list[Effect]:
-        """Process one event and return the resulting effects."""
         if self.ended:
             return []
         match event:
@@ -172,8 +170,6 @@ class PartitionWriter:
 
 
 class PartitionCreation:
-    """Creates a new partition on the stores named in `stores`."""
-
     def __init__(
         self,
         *,
@@ -199,18 +195,15 @@ class PartitionCreation:
 
     @property
     def phase(self) -> str:
-        """The current activity, for status output."""
         return "asking the stores" if self._record is None else "writing its record"
 
     @property
     def waiting_for(self) -> list[str]:
-        """The names of the stores whose responses are still needed."""
         if self._record is not None:
             return []
         return [name for name in self._stores if name not in self._up or self._up[name].key not in self._views]
 
     def handle(self, event: object) -> list[Effect]:
-        """Process one event and return the resulting effects."""
         match event:
             case StoreUpEvent(member) if member.name in self._stores and self._record is None:
                 self._up[member.name] = member

@@ -172,7 +172,6 @@ class Takeover:
 
     @property
     def phase(self) -> str:
-        """The current activity, for status output."""
         return self._phase.value
 
     @property
@@ -192,15 +191,12 @@ class Takeover:
         return self._record.ranges[-1]
 
     def has_fenced(self, store: str) -> bool:
-        """Return whether the store has responded to the fence."""
         return store in self._answers
 
     def begin(self) -> list[Effect]:
-        """Return the initial effects."""
         return [ReadRecord()]
 
     def handle(self, event: object) -> list[Effect]:
-        """Process one event and return the resulting effects."""
         match event:
             case StoreUpEvent(member, machine):
                 self._up[member.key] = member

@@ -30,8 +30,6 @@ class FramesStoredEvent(NamedTuple):
 
 
 class FramesRefusedEvent(NamedTuple):
-    """A store has refused frames."""
-
     store: str
     epoch: int
     code: Code
@@ -46,14 +44,10 @@ class StoreUpEvent(NamedTuple):
 
 
 class StoreLostEvent(NamedTuple):
-    """The connection to a store was lost."""
-
     store: str
 
 
 class OptionsChangedEvent(NamedTuple):
-    """The desired replication settings have changed."""
-
     options: ReplicationOptions
 
 
@@ -70,8 +64,6 @@ class FullDisksEvent(NamedTuple):
 
 
 class MoveOrderedEvent(NamedTuple):
-    """The Supervisor wants the replica on the store named `source` to move to the store named `target`."""
-
     source: str
     target: str
 
@@ -129,8 +121,6 @@ class WriterTickEvent(NamedTuple):
 
 
 class SendFrames(NamedTuple):
-    """Send these frames to these stores, in this order."""
-
     stores: tuple[str, ...]
     frames: list[bytes]
 

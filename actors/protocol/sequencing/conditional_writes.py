@@ -61,7 +61,6 @@ class RunOutcome(NamedTuple):
 
 
 def check_write_ids(runs: list[list[Any]]) -> None:
-    """Raise `ProtocolError` if a run of a WRITE has any other key than a write id."""
     for run in runs:
         keys = run[WRITTEN_KEYS] if len(run) > WRITTEN_KEYS else None
         if keys and any(keys) and (len(keys) != 1 or not keys[0].startswith(WRITE_ID_PREFIX)):
@@ -123,7 +122,6 @@ class Original(NamedTuple):
     is_alias: bool = False
 
     def differs_from(self, body: bytes | None) -> bool:
-        """Return whether both bodies are known, and differ."""
         return self.body is not None and body is not None and self.body != (digest_of(body) if self.is_alias else body)
 
 
@@ -185,7 +183,6 @@ def closed_text(session: str) -> str:
 
 
 def too_large_text(size_bytes: int, body_bytes_max: int) -> str:
-    """Explain why a body of this size is refused."""
     return f"a body of {size_bytes} bytes: {body_bytes_max} at most; send it in parts or keep it elsewhere"
 
 

@@ -103,8 +103,6 @@ def copies_of(items: Sequence[wire.CopyFields], limits: Limits) -> list[Copy]:
 
 
 class CopyDecision(NamedTuple):
-    """The records to log, and what they change in the session's state."""
-
     records: list[tuple[Any, ...]]
     last_n: dict[str, int]
     properties: Properties

@@ -93,8 +93,6 @@ class SessionTail:
 
 
 class Tails:
-    """The cache of recent messages for all sessions of one partition, with one `SessionTail` per session."""
-
     def __init__(
         self,
         bytes_max: int = TAILS_BYTES_MAX,
@@ -163,7 +161,6 @@ class Tails:
             self._evict()
 
     def extend(self, messages: Messages) -> None:
-        """Append newly committed messages to their sessions' cache entries."""
         self._confirmed_us = stored_time_of(messages[-1])
         if not self._tails:
             return
@@ -180,7 +177,6 @@ class Tails:
             self.size_bytes -= tail.size_bytes + TAIL_OVERHEAD_BYTES
 
     def clear(self) -> None:
-        """Drop the cached messages of all sessions."""
         self._tails.clear()
         self.size_bytes = 0
 

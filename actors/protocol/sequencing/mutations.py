@@ -77,24 +77,20 @@ class Mutation(NamedTuple):
 
     @property
     def bodies(self) -> list[bytes]:
-        """The bodies of the messages that the mutation appends."""
         if self.batch:
             return [body for body, _ in self.batch]
         return [self.body] if self.body is not None and self.action in (APPEND, CREATE) else []
 
     @property
     def last_n(self) -> int:
-        """The last number that the mutation consumes."""
         return self.n + max(len(self.batch) - 1, 0)
 
     @property
     def has_headers(self) -> bool:
-        """True if an appended message has headers."""
         return bool(self.headers) or any(headers for _, headers in self.batch)
 
     @property
     def size_bytes(self) -> int:
-        """The size of the bodies and their headers."""
         if self.batch:
             return sum([len(body) + len(headers) + BATCH_MESSAGE_BYTES for body, headers in self.batch])
         return len(self.body or b"") + len(self.headers)
@@ -147,7 +143,6 @@ class MutationResult(NamedTuple):
 
     @property
     def exists(self) -> bool:
-        """True if the session exists."""
         return self.properties.exists_at(self.head)
 
 

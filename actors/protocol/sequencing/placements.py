@@ -42,8 +42,6 @@ PLACED_RECORD_BYTES: Final = 704
 
 
 class PlacedMessage(NamedTuple):
-    """One message of a placement."""
-
     sender_id: str
     sent_at_us: int
     body: bytes | None  # None for an erased message
@@ -51,7 +49,6 @@ class PlacedMessage(NamedTuple):
 
 
 def placed_messages(items: Iterable[Sequence[Any]]) -> list[PlacedMessage]:
-    """Return the messages that have these fields."""
     return [*map(tuple.__new__, repeat(PlacedMessage), items)]
 
 
@@ -61,7 +58,6 @@ def placed_bytes(body: bytes | None, headers: bytes) -> int:
 
 
 def size_of(messages: Sequence[PlacedMessage]) -> int:
-    """Return the sum of `placed_bytes`."""
     return sum([placed_bytes(body, headers) for _, _, body, headers in messages])
 
 
@@ -159,8 +155,6 @@ def placement_of(fields: wire.PlacementFields, limits: Limits) -> Placement:
 
 
 class PlacementDecision(NamedTuple):
-    """The response to a placement, the records to log, and the new last numbers of its senders."""
-
     answer: MutationResult
     records: list[tuple[Any, ...]]
     last_n: dict[str, int]
@@ -169,7 +163,6 @@ class PlacementDecision(NamedTuple):
 def decide_placement(
     placement: Placement, head: int, last_n: Mapping[str, int], properties: Properties, body_bytes_max: int, now_us: int
 ) -> PlacementDecision:
-    """Apply a placement to a session's state."""
     if (outcome := _outcome_without_change(placement, head, last_n, properties, body_bytes_max)) is not None:
         return PlacementDecision(MutationResult(outcome, 0, head, 0, properties), [], {})
     session, marker, _, first_seq, messages, _ = placement

@@ -84,6 +84,5 @@ class RecordQueue:
         return entries
 
     def uncommitted(self) -> Iterator[Any]:
-        """Yield all records."""
         for entries in self._waiting, *(entries for _, entries in self._in_frames):
             yield from (record for record, _ in entries)

@@ -48,7 +48,6 @@ def is_call(session: str, body: bytes) -> bool:
 
 
 def has_call(session: str, bodies: list[bytes]) -> bool:
-    """Return whether `is_call` holds for any of these messages."""
     return "/" in session and any(map(_CALL_START.match, bodies))
 
 
@@ -58,7 +57,6 @@ def is_awaited_call(body: bytes) -> bool:
 
 
 def only_calls_text(session: str) -> str:
-    """Return why a restricted caller's change to an actor's session is refused."""
     return f"session {session!r} belongs to a durable actor: anything but a call of a method needs the right to trim"
 
 
@@ -70,7 +68,6 @@ def name_refusal(sender: str) -> str:
 
 
 def not_exposed(label: str) -> Forbidden:
-    """Return the error for a restricted call of the method `label`, which is not exposed."""
     return Forbidden(f"{label} is not exposed: mark it @exposed if members and tokens with rights may call it")
 
 
@@ -97,7 +94,6 @@ def with_marks(sessions: Iterable[str], bodies: list[bytes], headers: list[bytes
 
 
 def is_restricted(sender_id: str, packed: bytes) -> bool:
-    """Return whether a stored call with these packed headers is from a restricted caller."""
     return (packed != b"" and _MARK_ENTRY in packed) or has_epochs(sender_id)  # Even an empty search is slow.
 
 

@@ -142,12 +142,10 @@ class Sequencer:
 
     @property
     def parked_bytes(self) -> int:
-        """The total size of the submissions and writes that wait for a store."""
         return self._states.parked_bytes + self.streams.parked_bytes
 
     @property
     def hot_sessions(self) -> int:
-        """The number of cached sessions."""
         return len(self._states.hot)
 
     @property
@@ -199,7 +197,6 @@ class Sequencer:
         return state.deleted_upto if state is not None else self._states.evicted_deletions.get(session, 0)
 
     def owns(self, session: str) -> bool:
-        """Return whether the session belongs to this partition."""
         states = self._states
         return session in states.hot or session in states.awaited or partition_of(session, self._partitions) == self._partition
 
@@ -475,7 +472,6 @@ class Sequencer:
         return self.queue.time_before(self._limits.key_honoured_ms * 1000, now_us)
 
     def _evict(self) -> None:
-        """Evict senders, keys and sessions that exceed the cache limits."""
         states, queue = self._states, self.queue
         if crowded := states.crowded:
             records = (one for one in queue.uncommitted() if type(one) is not Batch)

@@ -19,16 +19,12 @@ Source = Hashable
 
 
 class SubmittedEvent(NamedTuple):
-    """A client has submitted a batch, which `check_submit` has accepted."""
-
     source: Source
     message: wire.Submit
     now_us: int
 
 
 class WrittenEvent(NamedTuple):
-    """A conditional write has arrived, whose runs `check_runs` has accepted."""
-
     source: Source
     runs: list[list[Any]]
     now_us: int
@@ -165,7 +161,6 @@ class Retry(NamedTuple):
 
     @property
     def last_n(self) -> int:
-        """The number of the run's last message."""
         return self.first_n + len(self.bodies) - 1
 
 
@@ -177,8 +172,6 @@ class LogRecordEvent(NamedTuple):
 
 
 class RecordCommittedEffect(NamedTuple):
-    """The record that `waiter` wanted to log is committed."""
-
     waiter: Any
     record: tuple[Any, ...]
 

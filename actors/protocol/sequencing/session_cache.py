@@ -207,8 +207,6 @@ def with_expired_keys_unused(asked: SessionStateQuery, told: StoredSessionState,
 
 
 class SessionStates:
-    """The states of one partition's sessions."""
-
     def __init__(self, limits: Limits, covers_upto: int = 0) -> None:
         self.hot: OrderedDict[str, SessionState] = OrderedDict()  # least recently used first
         # An event may evict a session before its effects have read `deleted_upto`.
@@ -606,7 +604,6 @@ class SessionStates:
     # ------------------------------------------------------------------ eviction
 
     def add_sender(self, session: str, sender_id: str) -> None:
-        """Add a new sender to a session whose senders are all cached."""
         state = self.hot[session]
         require(state.whole and sender_id not in state.last_n, "a new sender is added once, and only to a whole state")
         state.last_n[sender_id] = 0

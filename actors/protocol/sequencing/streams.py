@@ -68,8 +68,6 @@ _id_of = lru_cache(SECRETS_CACHED_MAX)(stream_id_of)
 
 
 class Stream:
-    """What a writer knows of one stream."""
-
     __slots__ = ("id", "is_spoiled", "last_n", "last_position", "queue")
 
     def __init__(self, stream_id: str) -> None:

@@ -52,7 +52,6 @@ class UncachedNames:
         return self._words[at % FILTER_WORDS] & bits != bits
 
     def add(self, sessions: Iterable[str]) -> None:
-        """Add the names of sessions that exist, or may exist."""
         for at, bits in map(word_and_mask, sessions):
             if not self._words:
                 self._words = array("Q", [0]) * FILTER_WORDS

@@ -38,7 +38,6 @@ class TwoEndedArray[Item]:
             self._front[-1 - at] = item
 
     def replace(self, at: int, items: MutableSequence[Item]) -> None:
-        """Overwrite the items starting at position `at` with `items`."""
         front = len(self._front)
         if at >= front:
             self._back[at - front : at - front + len(items)] = items
@@ -52,7 +51,6 @@ class TwoEndedArray[Item]:
         return self._back[-1] if self._back else self._front[0]
 
     def put_behind(self, row: TwoEndedArray[Item]) -> None:
-        """Append all items of `row`."""
         self._back.extend(row.plain())
 
     def put_before(self, row: TwoEndedArray[Item]) -> None:
@@ -60,14 +58,12 @@ class TwoEndedArray[Item]:
         self._front.extend(row.plain()[::-1])
 
     def cut(self, at: int) -> None:
-        """Remove the items from position `at` onward."""
         front = len(self._front)
         del self._back[max(0, at - front) :]
         if at < front:
             del self._front[: front - at]
 
     def splice(self, start: int, end: int, items: MutableSequence[Item]) -> None:
-        """Replace the items from `start` up to but excluding `end` by `items`."""
         front = len(self._front)
         if start >= front:
             self._back[start - front : end - front] = items
@@ -76,14 +72,12 @@ class TwoEndedArray[Item]:
             self._front[max(0, front - end) : front - start] = items[::-1]
 
     def part(self, start: int, end: int) -> TwoEndedArray[Item]:
-        """Return a copy of the items from `start` up to but excluding `end`."""
         front = len(self._front)
         part = self._front[max(0, front - end) : max(0, front - start)][::-1]
         part.extend(self._back[max(0, start - front) : max(0, end - front)])
         return TwoEndedArray(part)
 
     def plain(self) -> MutableSequence[Item]:
-        """Return all items in order, as a new sequence."""
         plain = self._front[::-1]
         plain.extend(self._back)
         return plain
@@ -111,7 +105,6 @@ class FrameTable:
         return len(self.right) + self._saved
 
     def row_of(self, place: int) -> int:
-        """Return the row of a frame."""
         if not self._saved:
             return place
         span = self._span_from(place)
@@ -154,7 +147,6 @@ class FrameTable:
             self._rows.append(self._first_row + len(self.right) - 1)
 
     def part(self, start: int, end: int) -> Self:
-        """Return a copy of the frames from `start` up to but excluding `end`."""
         end = min(end, len(self))
         if start >= end:
             return type(self)(self.left.part(0, 0), self.right.part(0, 0))
@@ -172,7 +164,6 @@ class FrameTable:
         return part
 
     def cut(self, place: int) -> None:
-        """Remove the frames from `place` onward."""
         if place >= len(self):
             return
         rows = self.row_of(place - 1) + 1 if place else 0
@@ -186,7 +177,6 @@ class FrameTable:
         self._saved = place - rows
 
     def put_behind(self, other: FrameTable) -> None:
-        """Append the frames of `other`."""
         ends, rows = self._spans_of(other, len(self), len(self.right))
         self._ends.put_behind(TwoEndedArray(ends))
         self._rows.put_behind(TwoEndedArray(rows))

@@ -48,8 +48,6 @@ _FIRST = Header._make([0] * len(Header._fields))
 
 
 class Fence(NamedTuple):
-    """The writer that the store obeys for a partition, with its epoch and address."""
-
     epoch: int
     writer: str
     address: str
@@ -99,11 +97,9 @@ class FrameChain:
         return link.crc if link.last == index else None
 
     def epoch_at(self, index: int) -> int:
-        """Return the epoch of a frame of the chain."""
         return self.epochs[self.table.row_of(index - self.first)]
 
     def append(self, header: Header) -> None:
-        """Add a frame or a span at the end."""
         self.table.add(header.header_crc, header.epoch, header.index - header.first + 1)
 
     def part(self, first: int, last: int) -> FrameChain:
@@ -114,7 +110,6 @@ class FrameChain:
         return part
 
     def put_behind(self, piece: FrameChain) -> None:
-        """Append `piece`, whose frames directly follow this chain's."""
         self.table.put_behind(piece.table)
 
     def put_before(self, piece: FrameChain) -> None:
@@ -125,8 +120,6 @@ class FrameChain:
 
 
 class PartitionState:
-    """One store's state for one partition: the frames that it holds, and the writer that it obeys."""
-
     __slots__ = (
         "bad",
         "certain",
@@ -163,12 +156,10 @@ class PartitionState:
 
     @property
     def base_prev(self) -> int:
-        """The CRC of the frame just before the chain's first frame."""
         return self.chain.prev_crc
 
     @property
     def highest_epoch(self) -> int:
-        """The highest epoch seen, in a fence or in a frame."""
         return max(self.fence.epoch, self.last_epoch)
 
     def crc_before(self, index: int) -> int | None:
@@ -233,7 +224,6 @@ class PartitionState:
     # ------------------------------------------------------------------ fences
 
     def obeys(self, epoch: int, writer: str) -> bool:
-        """Return whether the store is fenced to this writer."""
         fence = self.fence
         return fence.epoch == epoch and fence.writer == writer and epoch > 0
 
@@ -242,7 +232,6 @@ class PartitionState:
         return not self.obeys(epoch, writer) and epoch <= self.highest_epoch
 
     def obey(self, fence: Fence) -> None:
-        """Obey this writer from now on."""
         now = self.fence
         if (fence.epoch, fence.writer) != (now.epoch, now.writer):
             require(fence.epoch > now.epoch, "a fence of epoch {} goes back: {} is in force", fence.epoch, now.epoch)

@@ -38,8 +38,6 @@ class WriteFrame(NamedTuple):
 
 
 class WriteFence(NamedTuple):
-    """Append the fence to the journal."""
-
     partition: int
     fence: Fence
 
@@ -99,7 +97,6 @@ class StoreState:
         return self._join(event) if isinstance(event, wire.Join) else self._fill(event)
 
     def partition(self, partition: int) -> PartitionState:
-        """Return the partition's state, creating it on first use."""
         state = self.partitions.get(partition)
         if state is None:
             state = self.partitions[partition] = PartitionState(certain=not self._is_uncertain)
@@ -239,7 +236,6 @@ class StoreState:
         return state.join(number, first, prev_crc, intervals)
 
     def replay_fill(self, header: Header) -> None:
-        """Replay a backfilled frame."""
         taken = self.partition(header.partition).fill(header)
         require(taken, "frame {} was backfilled but was not missing", header.index)
 
@@ -250,5 +246,4 @@ class StoreState:
             state.doubt()
 
     def fences(self) -> Iterable[tuple[int, Fence]]:
-        """Return (partition, current fence) for every fenced partition."""
         return ((partition, state.fence) for partition, state in self.partitions.items() if state.fence.epoch)

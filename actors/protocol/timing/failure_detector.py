@@ -76,7 +76,6 @@ class FailureDetector:
         self._delay_ms = self._delay_ms_before = 0.0  # the longest heartbeat delays in the current and the previous period
 
     def heard(self, now_ms: float) -> None:
-        """Record a heartbeat from the peer."""
         delay_ms = now_ms - self._heard_ms - self._sign_every_ms
         self._heard_ms = now_ms
         if now_ms - self._period_ms >= self._remembered_ms:
@@ -89,16 +88,13 @@ class FailureDetector:
 
     @property
     def patience_ms(self) -> int:
-        """The peer's current heartbeat timeout."""
         delay_ms = max(self._delay_ms, self._delay_ms_before)
         return int(min(max(self._silent_ms, DELAYS_WAITED * delay_ms), self._longest_ms))
 
     def ms(self, now_ms: float) -> int:
-        """Return the time since the peer's last heartbeat."""
         return int(now_ms - self._heard_ms)
 
     def is_gone(self, now_ms: float) -> bool:
-        """Return whether the peer's heartbeat timeout has expired."""
         return now_ms - self._heard_ms >= self.patience_ms
 
 
@@ -129,7 +125,6 @@ class ResponseTime:
         self.seconds = 0.0
 
     def note(self, seconds: float) -> None:
-        """Record the time that one response took."""
         self.seconds += (seconds - self.seconds) * _WEIGHT
 
     def patience_s(self, least_s: float, most_s: float = PATIENCE_S_MAX) -> float:

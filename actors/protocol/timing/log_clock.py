@@ -130,11 +130,9 @@ class LogClock:
         return self._log_us + passed_us
 
     def ago(self, age_us: int, boot_us: int) -> int:
-        """Return the log time `age_us` before now."""
         return ago(self._jumps, self.now_us(boot_us), age_us)
 
     def ahead_us(self, boot_us: int) -> int:
-        """Return how far log time is ahead of the stores' clocks."""
         return self.now_us(boot_us) - boot_us - self._offset_us
 
     def look(self, clock_us: int, boot_us: int) -> ClockJumps | None:

@@ -33,7 +33,6 @@ class SyncGauge:
         self._mean_s = 0.0
 
     def synced(self, took_s: float, size_bytes: int) -> None:
-        """Record the duration of one write with its sync."""
         if took_s < SLOW_SYNC_S:
             if not self._evidence:
                 return
@@ -65,7 +64,6 @@ class FramePacer:
         self.sync_us = max(self.sync_us, sync_us)
 
     def proposed(self, index: int, now_s: float) -> None:
-        """Record that the frame `index` was sent."""
         self._in_flight.append((index, now_s))
         self._proposed_s = now_s
 

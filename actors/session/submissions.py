@@ -7,8 +7,7 @@ retries wait, and share the next read. A failed read refuses only its first retr
 unreadable message blocks no other write. The retries of a closed connection fail without a read.
 
 A client's ping waits behind its submissions. If it timed out, the client would reconnect and submit them all again, and each
-would need a read from a store. So while a sender's messages must wait to be read, it regularly gets an ack without runs.
-Clients of every release accept that.
+would need a read from a store. So while a sender's messages must wait to be read, it regularly gets an empty ack.
 """
 
 import asyncio
@@ -241,7 +240,6 @@ class SignsOfLife:
         self._timer = Timer(self._send)
 
     def submitted(self, connection: Connection) -> None:
-        """Note that the connection has sent runs or mutations."""
         self._senders.add(connection)
         if not self._timer.is_set:
             self._timer.after(self._interval_s)

@@ -97,7 +97,7 @@ def running(shell: Shell) -> Iterator[Shell]:
 
 
 def test_sending_and_reading_work_with_each_way_of_locating_the_system(running: Shell) -> None:
-    """G1, G3: through the user's run file, through the data directory, and through an address with a token."""
+    """Through the user's run file, through the data directory, and through an address with a token."""
     assert running("send", "ways", "hello", "--sender", "alice").stdout == "ways 1: stored on 3 stores\n"
     assert "ways 2" in running("send", "ways", "again", "--data", str(running.data)).stdout
     address = {"TRILOGUE_ADDRESS": running.run_file["addresses"][-1], "TRILOGUE_TOKEN_FILE": str(running.data / "token")}
@@ -146,7 +146,7 @@ def test_tail_honours_the_after_and_limit_options(running: Shell) -> None:
 
 
 def test_tail_follow_prints_new_messages(running: Shell) -> None:
-    """G7: it prints the existing messages, then the new ones, each once."""
+    """It prints the existing messages, then the new ones, each once."""
     running("send", "followed", "first")
     command = [sys.executable, "-m", "trilogue.cluster", "tail", "followed", "--after", "0", "--follow", "--limit", "3"]
     with subprocess.Popen(command, env=running.environment, stdout=subprocess.PIPE, text=True) as watching:
@@ -159,7 +159,7 @@ def test_tail_follow_prints_new_messages(running: Shell) -> None:
 
 
 def test_readers_of_a_trimmed_session_start_at_the_first_available_seq(running: Shell) -> None:
-    """G8: a reader is always notified of a gap."""
+    """A reader is always notified of a gap."""
     running.fill("trimmed", 5)
     beyond = running("trim", "trimmed", "--before", "7", code=2).stderr
     assert "before=7: session 'trimmed' has 5 messages, so 1 to 6" in beyond
@@ -231,7 +231,7 @@ def seen_from(running: Shell, address: str) -> dict[str, Any]:
 
 
 def test_every_actor_address_reports_the_same_status(running: Shell) -> None:
-    """G9: this includes the address of a store that missed a failover."""
+    """This includes the address of a store that missed a failover."""
 
     def here() -> dict[str, Any]:
         return what_stays(asyncio.run(gather(locate(None, running.data))))
@@ -347,7 +347,7 @@ def test_bad_input_gives_a_one_line_error_that_names_the_cause(
 
 
 def test_sending_to_paused_stores_reports_an_unknown_outcome_and_its_cause(running: Shell, tmp_path: Path) -> None:
-    """G8: a timeout reports an unknown outcome. The next send delivers the outbox's message (G10), exactly once (G5)."""
+    """A timeout reports an unknown outcome. The next send delivers the outbox's message, exactly once."""
     outbox = str(tmp_path / "alice.db")
     pids = [running.run_file["processes"][name] for name in ("store-2", "store-4")]  # one more store than there are spares
     for pid in pids:
@@ -391,7 +391,7 @@ def test_a_new_system_can_be_started_from_the_backup_of_a_running_system(running
 
 @pytest.mark.long
 def test_acked_messages_survive_kill_9_of_every_process(running: Shell) -> None:
-    """G2, G3, G11: the raylet and the GCS are killed too."""
+    """The raylet and the GCS are killed too."""
     for number in range(1, 4):
         running("send", "survivor", f"text {number}", "--sender", "alice")
     addresses = running.run_file["addresses"]
@@ -416,7 +416,7 @@ def test_acked_messages_survive_kill_9_of_every_process(running: Shell) -> None:
 
 
 def test_a_store_restores_a_damaged_frame_from_another_store(running: Shell) -> None:
-    """G2: in the meantime, `verify` reports the damage and the other stores serve the frame."""
+    """In the meantime, `verify` reports the damage and the other stores serve the frame."""
     body = "a body that is easy to find"
     running("send", "damaged", body)
     partition = partition_of("damaged", 2)

@@ -1,4 +1,4 @@
-"""Each store is damaged at a different location, in files or on Redis. `trilogue up` alone recovers all data (G2, G8, G11)."""
+"""Each store is damaged at a different location, in files or on Redis. `trilogue up` alone recovers all data."""
 
 import os
 import random

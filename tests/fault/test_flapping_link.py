@@ -1,4 +1,4 @@
-"""A client sends steadily over a link that repeatedly goes down (G4, G5, G10).
+"""A client sends steadily over a link that repeatedly goes down.
 
 Every message must be stored once and in order, and reconnects must back off. The test uses real processes without Ray,
 and a proxy in front of the client that counts connection attempts.

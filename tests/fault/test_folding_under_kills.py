@@ -1,4 +1,4 @@
-"""Writers and stores are killed while messages are written, trimmed and folded. No number is lost or reused (G3, G5)."""
+"""Writers and stores are killed while messages are written, trimmed and folded. No number is lost or reused."""
 
 from functools import partial
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""`trilogue import` survives real kills of itself, the writer and a store, and works with the previous release (G16)."""
+"""`trilogue import` survives real kills of itself, the writer and a store, and works with the previous release."""
 
 import asyncio
 import os

@@ -1,5 +1,4 @@
-"""Permanent loss of stores. Losing one heals automatically; losing the metadata quorum needs `trilogue rescue` (G2, G8,
-G11)."""
+"""Permanent loss of stores. Losing one heals automatically; losing the metadata quorum needs `trilogue rescue`."""
 
 import json
 import shutil

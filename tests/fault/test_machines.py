@@ -39,7 +39,7 @@ def machines() -> Iterator[Machines]:
 @pytest.mark.guarantee("G1", "G2", "G3", "G5")
 @pytest.mark.parametrize("order", [(1,), (2, 3)], ids=["the first", "the others"])
 def test_any_machine_can_be_drained_under_load_even_if_it_runs_a_supervisor(machines: Machines, order) -> None:
-    """G1, G2: a drained machine holds nothing, so powering it off has no effect."""
+    """A drained machine holds nothing, so powering it off has no effect."""
     sender = Sender(machines, 1)
     for leaves in order * ROUNDS:
         address = machines.addresses[leaves]

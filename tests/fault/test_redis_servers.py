@@ -1,4 +1,4 @@
-"""The stores' Redis servers are killed, paused, flushed, restored and filled up under load (G1, G2, G3, G5, G8, G11).
+"""The stores' Redis servers are killed, paused, flushed, restored and filled up under load.
 
 The tests run with one store on Redis, and with three on Valkey. The spare store uses files.
 """

@@ -1,4 +1,4 @@
-"""A reader that stops reading under full load uses at most 64 MB on either side, and loses nothing (G7).
+"""A reader that stops reading under full load uses at most 64 MB on either side, and loses nothing.
 
 There are two readers: a program that stops consuming while its client keeps running, and a stopped process whose socket fills
 up. Memory use peaks within seconds. `TRILOGUE_PAUSE_S=60` pauses them for a minute.

@@ -1,4 +1,4 @@
-"""Bulk reads go directly to a store, and continue from another store if that one is killed (G2, G7)."""
+"""Bulk reads go directly to a store, and continue from another store if that one is killed."""
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable

@@ -1,4 +1,4 @@
-"""Trimming, retention and compaction run while processes are killed and a disk is lost (G2, G3, G5, G8).
+"""Trimming, retention and compaction run while processes are killed and a disk is lost.
 
 Only trimmed messages disappear, a retry of a trimmed message always gets its original seq, and disk space is reclaimed.
 """

@@ -1,4 +1,4 @@
-"""The number of copies of a message while stores fail and return, with real processes (G1, G2, G3, G11).
+"""The number of copies of a message while stores fail and return, with real processes.
 
 There is no Supervisor and no Ray, so a process restarts only when the test starts it.
 """

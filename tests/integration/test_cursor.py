@@ -1,4 +1,4 @@
-"""A killed reader resumes after its last confirmed message, without skipping any or repeating a confirmed one (G7)."""
+"""A killed reader resumes after its last confirmed message, without skipping any or repeating a confirmed one."""
 
 import asyncio
 import subprocess

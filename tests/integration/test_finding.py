@@ -1,4 +1,4 @@
-"""Listings and reads from a time with real processes: across kills, and from the command line (G15)."""
+"""Listings and reads from a time with real processes: across kills, and from the command line."""
 
 import asyncio
 import json

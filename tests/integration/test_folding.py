@@ -1,4 +1,4 @@
-"""Stores fold the records of trimmed messages away, and nothing that a user can observe changes (G3, G5, G17)."""
+"""Stores fold the records of trimmed messages away, and nothing that a user can observe changes."""
 
 import asyncio
 import json

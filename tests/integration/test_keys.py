@@ -1,4 +1,4 @@
-"""Idempotency keys with real processes: across a takeover, a full restart and eviction to the on-disk index (G2, G4, G5)."""
+"""Idempotency keys with real processes: across a takeover, a full restart and eviction to the on-disk index."""
 
 import asyncio
 from collections.abc import Iterator

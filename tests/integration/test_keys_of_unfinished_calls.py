@@ -1,4 +1,4 @@
-"""The key of an unfinished call outlasts its lifetime, its message and the processes that knew it (G13)."""
+"""The key of an unfinished call outlasts its lifetime, its message and the processes that knew it."""
 
 import asyncio
 from dataclasses import dataclass

@@ -26,7 +26,7 @@ pytestmark = [pytest.mark.part("programs"), pytest.mark.environments("lowest")]
 
 
 def test_acked_messages_have_three_copies_and_can_be_read(system: Any) -> None:
-    """G1, G3, G7: the client connects through the Supervisor, which a process on Ray finds automatically."""
+    """The client connects through the Supervisor, which a process on Ray finds automatically."""
 
     async def talk() -> None:
         async with Client(sender="alice") as client:

@@ -59,7 +59,7 @@ def processes_of(data: Path) -> list[str]:
 
 @pytest.mark.long
 def test_next_launch_has_all_messages_after_the_program_is_killed(tmp_path: Path, environment: dict[str, str]) -> None:
-    """G2, G3: the program and its whole Ray die at once. The data is then launched again with an added spare store."""
+    """The program and its whole Ray die at once. The data is then launched again with an added spare store."""
     data = tmp_path / "data"
     first = start(data, environment, 2, "one", "two")
     assert first.stdout is not None

@@ -1,4 +1,4 @@
-"""A journal on real Redis servers: acknowledged writes are durable, and data loss is detected (G1, G2, G9).
+"""A journal on real Redis servers: acknowledged writes are durable, and data loss is detected.
 
 ``unit/actors/journal`` tests the behaviour common to all storage backends, also against a real server.
 """

@@ -1,4 +1,4 @@
-"""Compaction on a real Redis server frees the space of trimmed messages and removes nothing else (G2, G5)."""
+"""Compaction on a real Redis server frees the space of trimmed messages and removes nothing else."""
 
 import itertools
 from pathlib import Path

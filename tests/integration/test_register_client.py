@@ -1,4 +1,4 @@
-"""The register over real connections in one process: bootstrap, writes, acceptor loss and voter set changes (G2, G11)."""
+"""The register over real connections in one process: bootstrap, writes, acceptor loss and voter set changes."""
 
 import asyncio
 from collections.abc import Callable, Coroutine

@@ -1,4 +1,4 @@
-"""The Supervisor's voter management over real connections: a lost voter is replaced, and writers follow (G2, G11)."""
+"""The Supervisor's voter management over real connections: a lost voter is replaced, and writers follow."""
 
 import asyncio
 from collections.abc import Callable

@@ -1,4 +1,4 @@
-"""`trilogue rescue` over real connections: stores and SessionActors as processes, without Ray (G2, G8, G9, G11)."""
+"""`trilogue rescue` over real connections: stores and SessionActors as processes, without Ray."""
 
 import shutil
 from contextlib import AsyncExitStack

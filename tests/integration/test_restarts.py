@@ -1,4 +1,4 @@
-"""A killed actor is replaced, and no acked message is lost or duplicated (G2, G3, G5, G9, G11).
+"""A killed actor is replaced, and no acked message is lost or duplicated.
 
 For kills under load and paused actors, see `tests/fault/test_kills.py`.
 """
@@ -72,7 +72,6 @@ def _session_of(about: str, partition: int = 0) -> str:
 
 @pytest.mark.parametrize("partition", range(PARTITIONS))
 def test_a_killed_writer_swaps_roles_with_the_spare(system: Any, kill: Callable[[str], int], partition: int) -> None:
-    """G2, G3, G4, G5, G11."""
     before = _when_well(system)
     owner = before["partitions"][partition]["actor"]
     pid, seqs, bodies = run(_send_through_a_kill(_session_of("owner", partition), lambda: kill(owner)))
@@ -87,7 +86,7 @@ def test_a_killed_writer_swaps_roles_with_the_spare(system: Any, kill: Callable[
 
 
 def test_the_spare_store_replaces_a_killed_replica(system: Any, kill: Callable[[str], int]) -> None:
-    """G1, G2, G11: the spare is backfilled, and the killed store becomes the next spare."""
+    """The spare is backfilled, and the killed store becomes the next spare."""
     about = _when_well(system)["partitions"][0]
     (spare,), victim = about["spares"], about["stores"][0]
     pid, seqs, _ = run(_send_through_a_kill(_session_of("member"), lambda: kill(victim)))
@@ -101,7 +100,7 @@ def test_the_spare_store_replaces_a_killed_replica(system: Any, kill: Callable[[
 def test_a_restarted_supervisor_rediscovers_the_assignments_and_changes_nothing(
     system: Any, kill: Callable[[str], int]
 ) -> None:
-    """G9: the Supervisor holds no authoritative state, so killing it has no effect."""
+    """The Supervisor holds no authoritative state, so killing it has no effect."""
     before = [(one["actor"], one["epoch"]) for one in system.status()["partitions"]]
     pid = kill("supervisor")
     eventually(back(system, "supervisor", pid), "the Supervisor is back")
@@ -137,7 +136,7 @@ def test_a_restarted_actor_keeps_its_address(system: Any, kill: Callable[[str], 
 
 
 def test_every_frame_on_every_store_is_valid_after_all_restarts(system: Any) -> None:
-    """G2, G3, G4, G5: checked directly on the stores."""
+    """Checked directly on the stores."""
     run_file = find_run_file(system.data)
     assert run_file is not None
     report = run(verify(LocatedSystem(run_file.addresses, run_file.token(), run_file), NoBars()))

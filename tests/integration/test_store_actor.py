@@ -1,4 +1,4 @@
-"""An in-process store over real connections: joins, backfill, heartbeats, damage and a moved directory (G2, G9, G11)."""
+"""An in-process store over real connections: joins, backfill, heartbeats, damage and a moved directory."""
 
 import asyncio
 import shutil

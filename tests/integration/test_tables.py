@@ -1,4 +1,4 @@
-"""Histories as tables, from a running system (G3, G7)."""
+"""Histories as tables, from a running system."""
 
 import asyncio
 import os

@@ -1,4 +1,4 @@
-"""With real processes, messages trimmed explicitly or by age become unreadable, and no seq changes (G3, G5, G8)."""
+"""With real processes, messages trimmed explicitly or by age become unreadable, and no seq changes."""
 
 import asyncio
 import time

@@ -1,4 +1,4 @@
-"""Real processes cope with server wall clocks that are briefly wrong, or were wrong in the past (G5)."""
+"""Real processes cope with server wall clocks that are briefly wrong, or were wrong in the past."""
 
 import asyncio
 import time

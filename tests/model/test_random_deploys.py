@@ -1,4 +1,4 @@
-"""Two ordinary edits, deployed while a call waits or when its worker crashes, never repeat, skip or end a call (G12).
+"""Two ordinary edits, deployed while a call waits or when its worker crashes, never repeat, skip or end a call.
 
 If the call is parked, its operator rolls back, or in half of the runs lets it go on anyway.
 

@@ -1,4 +1,4 @@
-"""Random methods that move money keep all of what they did, or nothing (G12).
+"""Random methods that move money keep all of what they did, or nothing.
 
 A method is a list of statements, which an account interprets. It has the usual slips, and its services fail, until an operator
 deploys a repair. Its customer clicks each approval twice, and orders again after any error but the method's own refusal.

@@ -1,4 +1,4 @@
-"""An import that is interrupted and repeated under the simulated faults stores each row once, at its seq (G16)."""
+"""An import that is interrupted and repeated under the simulated faults stores each row once, at its seq."""
 
 import pytest
 from real_shells.imports import ImportRun

@@ -1,4 +1,4 @@
-"""Simulate a whole partition under faults from one seed (G1–G7, G9–G11), and verify that planted bugs are detected.
+"""Simulate a whole partition under faults from one seed, and verify that planted bugs are detected.
 
 The tests use two processes. `make soak` runs seeds for hours.
 """

@@ -1,4 +1,4 @@
-"""The names of the guarantees, G1 and so on, as docs/reference/guarantees.md defines them."""
+"""The ids of the guarantees, as docs/reference/guarantees.md defines them."""
 
 import re
 from pathlib import Path

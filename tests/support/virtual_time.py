@@ -284,7 +284,7 @@ def sleep(seconds: float) -> None:
 
 
 def _init_virtual_loop(loop: asyncio.BaseEventLoop) -> None:
-    """Apply rule 4."""
+    """Refuse any loop that is not virtual."""
     _init_loop(loop)
     if not isinstance(loop, VirtualLoop):
         asyncio.BaseEventLoop.close(loop)

@@ -1,9 +1,9 @@
 """A seeded run of a whole system: the faults that are injected, and the checks that must pass afterwards.
 
-Faults stay within the fault model: at most one store per run may lose synced data. **G11 in a seeded run**: within `PATIENCE_S`
-of the last fault, every enqueued message is acked and read by all readers, and each partition has all its copies in one range.
-The checker is the same as for real processes (``history_checker``). In addition, each ack is compared with the disks' contents
-at the time of the ack.
+Faults stay within the fault model: at most one store per run may lose synced data. **Automatic recovery in a seeded run**:
+within `PATIENCE_S` of the last fault, every enqueued message is acked and read by all readers, and each partition has all its
+copies in one range. The checker is the same as for real processes (``history_checker``). In addition, each ack is compared with
+the disks' contents at the time of the ack.
 """
 
 import json
@@ -174,7 +174,7 @@ class SystemRun:
         return all(len(one.ranges) == 1 and len(one.ranges[0].members) == COPIES for one in partitions)
 
     def _overstated(self, history: History) -> list[str]:
-        """Report acks that claim more copies than existed when they arrived (G1)."""
+        """Report acks that claim more copies than existed when they arrived."""
         disks, found = [*self.system.disks.values(), *self._lost], []
         for ack in history.acked:
             word = ack.mark.partition("#")[0]

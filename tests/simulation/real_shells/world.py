@@ -194,7 +194,7 @@ class Process(asyncio.AbstractEventLoop):
         self._timers: list[tuple[float, int, asyncio.TimerHandle]] = []
         self._iteration, self._iteration_at = 0, math.inf
         self._threads: dict[Any, float] = {}  # thread -> the time until which it is busy
-        self._kept: list[Task] = []  # Prevents garbage collection (rule 3).
+        self._kept: list[Task] = []  # Prevents garbage collection, which would run `finally` blocks.
         self._keep_max = 100
 
     # ------------------------------------------------------------------ faults
@@ -249,7 +249,7 @@ class Process(asyncio.AbstractEventLoop):
                 if not handle.cancelled():
                     handle._run()
                 if not self.alive:
-                    self._ready += ready  # Prevents garbage collection (rule 3).
+                    self._ready += ready  # Prevents garbage collection, which would run `finally` blocks.
                     break
         finally:
             asyncio._set_running_loop(None)

@@ -1,4 +1,4 @@
-"""The simulation's checker: it compares a history with the bytes on three disks, and reports violations of G2–G7 and G9–G11.
+"""The simulation's checker: it compares a history with the bytes on three disks, and reports violations of the guarantees.
 
 It has its own frame parser and shares no code with the product. An anomaly is a line that starts with its kind: lost,
 duplicated, reordered, gap, sender order, real time, two answers, readers, given up, resurrected, hammers, key twice, key lost,
@@ -324,7 +324,7 @@ def _check_trims(history: list[tuple[Any, ...]], log: Log) -> list[str]:
 
 
 def _check_readers(history: list[tuple[Any, ...]], last_seq: dict[str, int], begins: dict[str, int]) -> list[str]:
-    """Check that each reader gets each seq once and in order (G7), and resumes at its cursor after a crash."""
+    """Check that each reader gets each seq once and in order, and resumes at its cursor after a crash."""
     found: list[str] = []
     at: dict[tuple[str, str], int] = {}
     reached: dict[tuple[str, str], int] = {}
@@ -391,7 +391,7 @@ def _check_attempts(history: list[tuple[Any, ...]]) -> list[str]:
 
 
 def _check_real_time(history: list[tuple[Any, ...]], by_number: dict[tuple[str, str, int], Placed]) -> list[str]:
-    """Check that a message enqueued after an ack is stored after the acked message (G6). The history is in time order."""
+    """Check that a message enqueued after an ack is stored after the acked message. The history is in time order."""
     found: list[str] = []
     acked_upto: dict[str, int] = {}
     handed_after: dict[tuple[str, str, int], int] = {}

@@ -1,6 +1,6 @@
 """Check the effects of wrong clocks against the true elapsed time of a seeded run. This shares no code with the product.
 
-No key may expire early (G5), no recent message may be deleted, and old messages must still be deleted. A message's true storage
+No key may expire early, no recent message may be deleted, and old messages must still be deleted. A message's true storage
 time lies between its enqueueing and the sending of its frame, so only results that are wrong for that whole interval are
 anomalies.
 """

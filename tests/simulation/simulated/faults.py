@@ -286,7 +286,7 @@ class Faults(EventScheduler):
         disk.entries.append(INCARNATION)
 
     def may_damage(self, name: str) -> bool:
-        """Return whether every range that is declared or being declared has another replica without data loss (G2)."""
+        """Return whether every range that is declared or being declared has another replica without data loss."""
         if self.register.value is None:
             return False
         return all(any(m.name != name and self._is_intact(m) for m in members) for members in self._ranges())

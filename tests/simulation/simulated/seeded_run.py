@@ -1,8 +1,8 @@
 """A seeded run of one partition with four stores, its SessionActors, a Supervisor and clients.
 
-A run has a fault phase, a fault-free phase and final checks. **G11 in a seeded run**: within `PATIENCE_MS` of the last fault,
-every enqueued message has an outcome, and three identical copies of the log are declared as one range. Simulated time runs
-about seven to ten times as fast as production (see `SMALL` and the client's backoff).
+A run has a fault phase, a fault-free phase and final checks. **Automatic recovery in a seeded run**: within `PATIENCE_MS` of
+the last fault, every enqueued message has an outcome, and three identical copies of the log are declared as one range.
+Simulated time runs about seven to ten times as fast as production (see `SMALL` and the client's backoff).
 """
 
 from collections.abc import Collection, Iterator
@@ -35,7 +35,7 @@ SESSIONS = ("session-0", "session-1")
 CLIENTS = ("c1", "c2")
 COPIES = 3
 PATIENCE_MS = 8_000
-"""The time after the last fault by which everything must be acked and fully replicated (G11)."""
+"""The time after the last fault by which everything must be acked and fully replicated."""
 CLOCKS_MS = 2_500
 """How long a run with clock faults continues after the clocks are corrected. All stored messages are old by then."""
 

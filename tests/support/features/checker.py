@@ -1,4 +1,4 @@
-"""Compares what readers saw with what writers did (G15 and G17 to G20). It imports nothing from the product.
+"""Compares what readers saw with what writers did. It imports nothing from the product.
 
 Each session has one writer, so every message's seq is known before it is sent. An operation takes effect between the times
 `began` and `done`. A reader must see what was done before its request, and may see what had begun before the response.

@@ -1,7 +1,7 @@
 """The checks that compare a recorded history with the stores' contents and return anomalies.
 
 They are pure and share no code with the product. A message that was enqueued but never acked may or may not be stored. It must
-be stored if it was saved in an outbox that was later flushed (G10).
+be stored if it was saved in an outbox that was later flushed.
 """
 
 from bisect import bisect_right
@@ -118,7 +118,7 @@ def _dense(truth: Truth) -> Iterator[Anomaly]:
 
 
 def _sender_order(history: History, truth: Truth) -> Iterator[Anomaly]:
-    """Check that one outbox's messages for a sender and session are stored in the order they were enqueued (G4)."""
+    """Check that one outbox's messages for a sender and session are stored in the order they were enqueued."""
     last: dict[tuple[str, str, str], tuple[int, str]] = {}
     for one in history.handed:
         lane = (one.outbox, one.session, one.sender)
@@ -130,7 +130,7 @@ def _sender_order(history: History, truth: Truth) -> Iterator[Anomaly]:
 
 
 def _real_time(history: History, truth: Truth, enqueued: dict[str, EnqueuedMessage]) -> Iterator[Anomaly]:
-    """Check that a message acked before another was enqueued precedes that other message (G6)."""
+    """Check that a message acked before another was enqueued precedes that other message."""
     floors: dict[str, tuple[list[int], list[Acked]]] = {}
     for session, found in _acks_by_session(history, enqueued).items():
         found.sort(key=lambda ack: ack.at_ns)
@@ -191,7 +191,7 @@ def _acks(history: History, enqueued: dict[str, EnqueuedMessage], copies: int) -
 
 
 def _deposed(history: History, truth: Truth, enqueued: dict[str, EnqueuedMessage]) -> Iterator[Anomaly]:
-    """Check that the acking writer or an earlier one stored each message (G9), and that no client accepts a deposed writer."""
+    """Check that the acking writer or an earlier one stored each message, and that no client accepts a deposed writer."""
     seen: dict[tuple[str, str], int] = {}
     for ack in history.acked:
         if not ack.epoch or ack.mark not in enqueued:
@@ -209,7 +209,7 @@ def _deposed(history: History, truth: Truth, enqueued: dict[str, EnqueuedMessage
 
 
 def _reading(reading: Reading, truth: Truth) -> Iterator[Anomaly]:
-    """Check that a reader saw the stored messages in order, with no gaps except reported trims (G3, G7)."""
+    """Check that a reader saw the stored messages in order, with no gaps except reported trims."""
     who = f"{reading.reader} in {reading.session}"
     at = reading.after
     seen: dict[str, int] = {}

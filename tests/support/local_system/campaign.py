@@ -1,7 +1,7 @@
 """The workload of the log itself: senders and readers, the faults that they must survive, and the check of their history.
 
 Each fault is recorded and followed by probes: new messages to every session, which must be acked within the fault's recovery
-bound (G11). All waits are for conditions, never for fixed durations.
+bound. All waits are for conditions, never for fixed durations.
 """
 
 import json
@@ -21,7 +21,7 @@ from local_system.programs import LoadProgram
 from local_system.system import LocalSystem
 from local_system.waiting import eventually
 
-# Recovery bounds (G11) for messages enqueued after a fault. On two idle cores a spare takes over in 0.1 s (1 s if the writer
+# Recovery bounds for messages enqueued after a fault. On two idle cores a spare takes over in 0.1 s (1 s if the writer
 # hangs), and a full restart from `kill -9` through `trilogue up` takes 10 to 15 s. `trilogue bench failover` measures this.
 # The bounds here hold on a machine that is ten times slower.
 SPARE_BOUND_S = 100.0
@@ -238,7 +238,7 @@ class Campaign(Workload):
         self.live_again(name)
 
     def live_again(self, name: str) -> None:
-        """Restart a killed program on the same outbox (G10). It resumes reading after the last message it had read."""
+        """Restart a killed program on the same outbox. It resumes reading after the last message it had read."""
         program = self.programs[name]
         reads = dict(program.config.reads)
         for reading in load(self.history_directory).readings:

@@ -37,7 +37,7 @@ def kill_newborn(campaign: Campaign, name: str, times: int = 3) -> None:
 
 
 def pause_owner(campaign: Campaign, partition: int) -> None:
-    """SIGSTOP a writer until a spare takes over, then SIGCONT it. The old writer must ack nothing and exit (G9)."""
+    """SIGSTOP a writer until a spare takes over, then SIGCONT it. The old writer must ack nothing and exit."""
     system = campaign.system
     paused = campaign.owner(partition)
     name, pid, epoch = str(paused["name"]), int(paused["pid"]), int(paused["epoch"])

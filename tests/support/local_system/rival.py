@@ -1,4 +1,4 @@
-"""A SessionActor that is unknown to Ray, like the duplicate that Ray creates when it wrongly declares an actor dead (G9).
+"""A SessionActor that is unknown to Ray, like the duplicate that Ray creates when it wrongly declares an actor dead.
 
 Run it as ``python -m local_system.rival DATA PARTITION DETOURS``. DETOURS is a JSON object that overrides store addresses, for
 example with a proxy's. The process prints its address and retries the takeover until it succeeds. Like any writer, it exits

@@ -1,4 +1,4 @@
-"""Deadlines and cancellation report the true outcome, and do not block later messages (G4, G5, G8, G10)."""
+"""Deadlines and cancellation report the true outcome, and do not block later messages."""
 
 import asyncio
 import contextlib

@@ -1,4 +1,4 @@
-"""Idempotency keys in the client: a message that is sent twice is stored once, and later ones follow (G4, G5, G8, G10)."""
+"""Idempotency keys in the client: a message that is sent twice is stored once, and later ones follow."""
 
 import asyncio
 import shutil

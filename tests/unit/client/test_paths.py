@@ -21,7 +21,7 @@ def test_relative_and_home_paths_become_absolute(tmp_path: Path, monkeypatch: py
 def test_persistent_files_are_refused_inside_rays_copy_of_the_working_dir(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """G10: a job with a `working_dir` runs in a copy of it."""
+    """A job with a `working_dir` runs in a copy of it."""
     copy = tmp_path / "session_1" / "runtime_resources" / "working_dir_files" / "_ray_pkg_1a2b"
     copy.mkdir(parents=True)
     monkeypatch.chdir(copy)

@@ -1,4 +1,4 @@
-"""`post_many` has the effect of one `post` for each message, and reports all outcomes through one future (G4, G5, G8, G10)."""
+"""`post_many` has the effect of one `post` for each message, and reports all outcomes through one future."""
 
 import asyncio
 import contextlib

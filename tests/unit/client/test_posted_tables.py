@@ -1,4 +1,4 @@
-"""`post_many` takes a sender for each message, and an Arrow table. A session keeps the posted order of all senders (G4)."""
+"""`post_many` takes a sender for each message, and an Arrow table. A session keeps the posted order of all senders."""
 
 import pyarrow as pa
 import pytest

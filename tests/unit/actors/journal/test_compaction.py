@@ -1,4 +1,4 @@
-"""Segment compaction: copying, crashes and backfill (G2, G8). ``test_journal_damage`` covers damaged compacted segments."""
+"""Segment compaction: copying, crashes and backfill. ``test_journal_damage`` covers damaged compacted segments."""
 
 from collections import deque
 from collections.abc import Callable

@@ -1,4 +1,4 @@
-"""An append is durable, ordered and uses one write and one sync, or it raises an error (G1, G2)."""
+"""An append is durable, ordered and uses one write and one sync, or it raises an error."""
 
 import errno
 import os

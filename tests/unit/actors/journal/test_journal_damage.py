@@ -1,4 +1,4 @@
-"""After bit flips, truncation, lost segments or misdirected writes, a log opens with holes and reports them (G2, G8)."""
+"""After bit flips, truncation, lost segments or misdirected writes, a log opens with holes and reports them."""
 
 import contextlib
 import errno

@@ -1,4 +1,4 @@
-"""A log with joins and backfilled frames is replayed as it was written (G2, G9)."""
+"""A log with joins and backfilled frames is replayed as it was written."""
 
 from collections.abc import Callable
 

@@ -1,4 +1,4 @@
-"""After any mix of appends, fences, takeovers, torn writes and restarts, replay returns what was appended (G2, G9)."""
+"""After any mix of appends, fences, takeovers, torn writes and restarts, replay returns what was appended."""
 
 from collections.abc import Callable
 from typing import Any

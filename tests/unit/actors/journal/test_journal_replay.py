@@ -1,4 +1,4 @@
-"""A reopened store has the same contents after any sequence of frames, fences, joins and backfills (G2, G9)."""
+"""A reopened store has the same contents after any sequence of frames, fences, joins and backfills."""
 
 from collections import deque
 from collections.abc import Callable

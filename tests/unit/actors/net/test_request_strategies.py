@@ -1,4 +1,4 @@
-"""Hedged requests: when each store is queried, and which response is used (G8, G11)."""
+"""Hedged requests: when each store is queried, and which response is used."""
 
 import asyncio
 from collections.abc import Coroutine

@@ -1,4 +1,4 @@
-"""The register, rule by rule: what an acceptor promises, and what a proposer may conclude (G2, G11)."""
+"""The register, rule by rule: what an acceptor promises, and what a proposer may conclude."""
 
 from typing import Any
 

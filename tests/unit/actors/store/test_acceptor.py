@@ -1,4 +1,4 @@
-"""An acceptor's votes survive a crash, and a damaged acceptor never votes (G2, G11)."""
+"""An acceptor's votes survive a crash, and a damaged acceptor never votes."""
 
 import asyncio
 import shutil

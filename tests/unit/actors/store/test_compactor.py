@@ -107,7 +107,6 @@ def test_a_fully_trimmed_session_continues_after_its_last_seq(store: Store) -> N
 
 
 def test_retry_of_a_trimmed_message_gets_the_original_seq(store: Store) -> None:
-    """G5."""
     store.append((TRIM, "s", 401, 9))
     store.thin()
     assert is_compacted(store.frame(1))

@@ -1,4 +1,4 @@
-"""A store with slow syncs takes in frames while it syncs, and still confirms only what is on disk (G1)."""
+"""A store with slow syncs takes in frames while it syncs, and still confirms only what is on disk."""
 
 import asyncio
 import threading

@@ -1,4 +1,4 @@
-"""When a SessionActor dies, pauses or loses its partition, messages are still stored in order and once (G4, G5, G11)."""
+"""When a SessionActor dies, pauses or loses its partition, messages are still stored in order and once."""
 
 import asyncio
 from collections.abc import AsyncIterator

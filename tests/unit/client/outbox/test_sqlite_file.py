@@ -1,4 +1,4 @@
-"""The SQLite outbox file: its contents after a crash, and the errors when it is unusable (G10)."""
+"""The SQLite outbox file: its contents after a crash, and the errors when it is unusable."""
 
 import contextlib
 import itertools

@@ -1,4 +1,4 @@
-"""History, heads and subscriptions are in order, have no gaps, and include every acked message (G3, G7)."""
+"""History, heads and subscriptions are in order, have no gaps, and include every acked message."""
 
 import asyncio
 import gc

@@ -1,4 +1,4 @@
-"""Multi-session subscriptions, `sync` and cursors deliver in order, once, and within the credit window (G7)."""
+"""Multi-session subscriptions, `sync` and cursors deliver in order, once, and within the credit window."""
 
 import asyncio
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""`Client.table` returns a session's complete history in order, read from the stores (G3, G7)."""
+"""`Client.table` returns a session's complete history in order, read from the stores."""
 
 import asyncio
 from collections import deque

@@ -1,4 +1,4 @@
-"""After a trim, the client reports the first available seq and never skips messages unnoticed (G7, G8)."""
+"""After a trim, the client reports the first available seq and never skips messages unnoticed."""
 
 import asyncio
 from collections.abc import AsyncIterator, Callable
@@ -168,7 +168,7 @@ def trim_when(actor: FakeSessionActor, asked: Callable[[int], bool], trim: Calla
 
 @in_loop
 async def test_a_read_is_retried_if_the_response_wrongly_claims_that_its_messages_are_trimmed() -> None:
-    """G7: the response reports a trim, although the first requested message is still available."""
+    """The response reports a trim, although the first requested message is still available."""
     async with system({ROOM: 5}) as (client, actors, _):
         wrong: list[Any] = [[3, 5], [0, 5], [True, 5]]
         whole = owner(actors, ROOM).answer
@@ -251,7 +251,7 @@ async def test_a_subscription_raises_history_trimmed_if_messages_that_it_missed_
 @in_loop
 @pytest.mark.guarantee("G7")
 async def test_history_trimmed_error_names_its_session_and_ends_a_multi_session_subscription() -> None:
-    """G8: this holds even while other sessions keep receiving messages."""
+    """This holds even while other sessions keep receiving messages."""
     async with system({ROOM: 9, ELSEWHERE: 5}, {ROOM: 5}) as (client, actors, cluster):
         cursors = {ROOM: 9, ELSEWHERE: 0}
         async with client.subscribe(cursors) as messages:
@@ -318,7 +318,7 @@ async def test_a_permanent_error_while_fetching_a_gap_reaches_the_reader() -> No
 
 @in_loop
 async def test_a_cursor_at_trimmed_messages_keeps_raising_until_the_reader_confirms_the_gap(tmp_path: Path) -> None:
-    """G7, G8: a cursor skips trimmed messages only after the reader acknowledges the gap."""
+    """A cursor skips trimmed messages only after the reader acknowledges the gap."""
     async with system({ROOM: 9}, outbox=tmp_path / "bob.db") as (client, _, _):
         async with client.subscribe(ROOM, cursor="ui") as messages:
             for _ in range(2):

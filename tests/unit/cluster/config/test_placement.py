@@ -37,7 +37,7 @@ def test_single_machine_gets_all_stores() -> None:
 
 
 def test_three_consecutive_new_stores_are_placed_on_three_machines() -> None:
-    """G2: partitions begin on consecutively numbered stores."""
+    """Partitions begin on consecutively numbered stores."""
     hosts = plan(RECORD._replace(stores=6), MACHINES, HERE, {})
     assert [*hosts.values()] == ["10.0.0.1", "10.0.0.2", "10.0.0.3"] * 2
 

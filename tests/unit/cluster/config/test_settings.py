@@ -175,7 +175,7 @@ def test_settings_that_conflict_with_existing_data_are_refused(tmp_path: Path, c
 
 @pytest.mark.parametrize("min_copies", [1, 4])
 def test_out_of_range_min_copies_is_refused_and_nothing_is_created(tmp_path: Path, min_copies: int) -> None:
-    """G1: a message on a single store does not count as stored, unless the data was created with one copy."""
+    """A message on a single store does not count as stored, unless the data was created with one copy."""
     with pytest.raises(InvalidSettings, match=f"--min-copies {min_copies}: with 3 copies give a whole number from 2 to 3"):
         open_data(settings_of(data=tmp_path, min_copies=min_copies))
     assert not (tmp_path / "cluster.json").exists()
@@ -184,7 +184,7 @@ def test_out_of_range_min_copies_is_refused_and_nothing_is_created(tmp_path: Pat
 
 
 def test_adding_stores_at_startup_does_not_change_any_initial_ensemble(tmp_path: Path) -> None:
-    """G2: a writer that initializes a partition late must use the same initial stores as earlier writers."""
+    """A writer that initializes a partition late must use the same initial stores as earlier writers."""
     record = start(settings_of(data=tmp_path, stores=3))
     founded = [config_of(record).ensemble(partition) for partition in range(4)]
     grown = start(settings_of(data=tmp_path, stores=5))
@@ -367,7 +367,7 @@ def test_damaged_cluster_record_is_refused(tmp_path: Path, damage: dict[str, Any
 
 
 def test_cluster_record_with_more_store_locations_than_stores_is_refused_as_damaged(tmp_path: Path) -> None:
-    """G2: the record's `places` list more stores than the record itself."""
+    """The record's `places` list more stores than the record itself."""
     record = start(settings_of(data=tmp_path, stores=4))
     write_record(tmp_path, record._replace(stores=3, first_stores=3))
     with pytest.raises(DirectoryUnusable, match="is damaged: restore it"):
@@ -601,7 +601,7 @@ def test_durations_are_accepted_as_strings_or_timedeltas(requested: Any, seconds
     ],
 )  # fmt: skip
 def test_invalid_duration_is_refused_in_one_line_with_examples(requested: Any) -> None:
-    """G8: "keep for 0" could also mean "keep nothing", and deletion is permanent."""
+    """ "keep for 0" could also mean "keep nothing", and deletion is permanent."""
     with pytest.raises(InvalidSettings, match=r"as in 30d, 12h, 90m or 45s .* or forever") as refused:
         seconds_of(requested)
     assert "\n" not in str(refused.value)

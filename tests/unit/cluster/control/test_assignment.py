@@ -94,7 +94,6 @@ class AssignmentHarness:
 
 
 def test_cold_start_assigns_each_partition_to_the_actor_with_the_same_number() -> None:
-    """G11."""
     harness = AssignmentHarness(3)
     assert harness.all_spare(harness.sessions[:-1]) == []
     assert harness.reports("session-3") == [OrderTakeoverEffect(f"session-{k}", k, 0) for k in range(3)]
@@ -103,7 +102,6 @@ def test_cold_start_assigns_each_partition_to_the_actor_with_the_same_number() -
 
 
 def test_spare_takes_the_partition_of_a_missing_actor_after_a_short_wait() -> None:
-    """G11."""
     harness = AssignmentHarness(3)
     assert harness.all_spare(["session-0", "session-2", "session-3"]) == []
     orders = harness.passes(GRACE_MS)
@@ -122,7 +120,7 @@ def test_no_takeover_is_ordered_before_any_actor_has_responded() -> None:
 
 
 def test_restarted_supervisor_learns_the_owners_before_ordering_takeovers() -> None:
-    """G9: an owner keeps its partition even if it is the last to respond."""
+    """An owner keeps its partition even if it is the last to respond."""
     harness = AssignmentHarness(2)
     for store in STORES:
         assert harness.store_reports(store, {0: 4, 1: 5}) == []
@@ -137,7 +135,6 @@ def test_restarted_supervisor_learns_the_owners_before_ordering_takeovers() -> N
 
 
 def test_restarted_supervisor_learns_the_epoch_of_a_dead_owner_from_the_stores() -> None:
-    """G11."""
     harness = AssignmentHarness(1)
     harness.store_reports("store-1", {0: 6})
     harness.store_reports("store-2", {0: 7})
@@ -159,7 +156,7 @@ def test_takeover_ordered_by_a_previous_supervisor_is_not_interrupted() -> None:
 
 
 def test_disconnected_owner_is_replaced_at_once() -> None:
-    """G11: the order is issued in the same step, without waiting for a tick."""
+    """The order is issued in the same step, without waiting for a tick."""
     harness = AssignmentHarness(2).started()
     harness.passes(5_000)
     assert harness.lost("session-1") == [OrderTakeoverEffect("session-2", 1, 1)]
@@ -171,7 +168,7 @@ def test_disconnected_owner_is_replaced_at_once() -> None:
 
 
 def test_unresponsive_owner_is_replaced_within_the_timeout() -> None:
-    """G11: a paused process keeps its connections."""
+    """A paused process keeps its connections."""
     harness = AssignmentHarness(1).started()
     del harness.pinging["session-0"]
     assert harness.passes(SILENT_MS - STEP_MS) == []
@@ -192,7 +189,7 @@ def test_paused_owner_keeps_its_partition_if_it_resumes_before_being_replaced() 
 
 
 def test_increasingly_slow_owner_keeps_its_partition_until_it_stops_responding() -> None:
-    """G11: on a busy machine, responses are late but still arrive."""
+    """On a busy machine, responses are late but still arrive."""
     harness = AssignmentHarness(1).started()
     del harness.pinging["session-0"]
     for gap_ms in (600, 750, 1_200):
@@ -202,7 +199,7 @@ def test_increasingly_slow_owner_keeps_its_partition_until_it_stops_responding()
 
 
 def test_cpu_starved_supervisor_does_not_replace_healthy_owners() -> None:
-    """G11: the Supervisor ticks every 600 ms instead of every 100 ms."""
+    """The Supervisor ticks every 600 ms instead of every 100 ms."""
     harness = AssignmentHarness(1).started()
     for _ in range(2):
         harness.now_ms += 600
@@ -211,7 +208,7 @@ def test_cpu_starved_supervisor_does_not_replace_healthy_owners() -> None:
 
 
 def test_the_actor_with_the_higher_epoch_owns_a_partition_that_two_actors_claim() -> None:
-    """G9: the owner with the lower epoch is never restored, even if the winner is lost."""
+    """The owner with the lower epoch is never restored, even if the winner is lost."""
     harness = AssignmentHarness(1, spares=2).started()
     del harness.pinging["session-0"]
     order = harness.passes(SILENT_MS)[0]
@@ -233,7 +230,6 @@ def test_no_takeover_is_assigned_to_a_disconnected_or_unresponsive_spare() -> No
 
 
 def test_without_a_spare_the_killed_actor_takes_its_partition_back_after_restarting() -> None:
-    """G11."""
     harness = AssignmentHarness(2, spares=0).started()
     assert harness.lost("session-1") == []
     assert harness.passes(2_000) == []
@@ -262,14 +258,13 @@ def test_supervisor_pause_does_not_count_towards_heartbeat_timeouts() -> None:
 
 
 def test_refused_takeover_goes_to_another_spare_at_once() -> None:
-    """G11."""
     harness = AssignmentHarness(1, spares=2).started()
     (order,) = harness.lost("session-0")
     assert harness.refuses(order) == [QueryEpochsEffect(), OrderTakeoverEffect("session-2", 0, 1)]
 
 
 def test_sole_spare_that_refuses_a_takeover_is_asked_again_after_a_delay() -> None:
-    """G11: the spare may have refused because the stores had only just heard from the old writer."""
+    """The spare may have refused because the stores had only just heard from the old writer."""
     harness = AssignmentHarness(1).started()
     (order,) = harness.lost("session-0")
     assert harness.refuses(order) == [QueryEpochsEffect()]
@@ -279,7 +274,7 @@ def test_sole_spare_that_refuses_a_takeover_is_asked_again_after_a_delay() -> No
 
 
 def test_takeover_that_starts_and_fails_between_two_pings_is_retried_soon() -> None:
-    """G11: the first takeover fails because the stores still hear from the old writer, but a later one can succeed."""
+    """The first takeover fails because the stores still hear from the old writer, but a later one can succeed."""
     harness = AssignmentHarness(1).started()
     (order,) = harness.lost("session-0")
     assert harness.begins(order) == []
@@ -297,7 +292,7 @@ def test_higher_epoch_reported_by_a_store_is_used_in_the_takeover_order() -> Non
 
 
 def test_takeover_order_is_withdrawn_from_a_spare_that_does_not_finish_in_time() -> None:
-    """G11: this holds whether the spare reports nothing or keeps reporting that it is trying."""
+    """This holds whether the spare reports nothing or keeps reporting that it is trying."""
     harness = AssignmentHarness(1, spares=2).started()
     assert harness.lost("session-0") == [OrderTakeoverEffect("session-1", 0, 1)]
     assert harness.passes(TAKE_MS - STEP_MS) == []
@@ -309,7 +304,6 @@ def test_takeover_order_is_withdrawn_from_a_spare_that_does_not_finish_in_time()
 
 
 def test_takeover_goes_to_another_spare_if_the_first_disconnects_hangs_or_gives_up() -> None:
-    """G11."""
     harness = AssignmentHarness(1, spares=4).started()
     assert harness.lost("session-0") == [OrderTakeoverEffect("session-1", 0, 1)]
     assert harness.lost("session-1") == [OrderTakeoverEffect("session-2", 0, 1)]

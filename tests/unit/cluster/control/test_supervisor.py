@@ -189,7 +189,6 @@ def served_by(name: str | None) -> Callable[[dict[str, Any]], bool]:
 
 
 def test_partition_goes_to_the_spare_when_its_owner_is_lost() -> None:
-    """G11."""
 
     async def test(world: World, supervisor: Supervisor) -> None:
         status = await until(served_by("session-0"), supervisor)
@@ -210,7 +209,7 @@ def test_partition_goes_to_the_spare_when_its_owner_is_lost() -> None:
 
 
 def test_takeover_is_ordered_again_after_the_spare_refuses_it() -> None:
-    """G11: the owner's connections stay open, like those of a paused process."""
+    """The owner's connections stay open, like those of a paused process."""
 
     async def test(world: World, supervisor: Supervisor) -> None:
         await until(served_by("session-0"), supervisor)

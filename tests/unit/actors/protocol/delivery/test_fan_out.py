@@ -1,4 +1,4 @@
-"""Delivery to subscriptions: in any interleaving, each reader gets each seq once, in order and within its credit (G7)."""
+"""Delivery to subscriptions: in any interleaving, each reader gets each seq once, in order and within its credit."""
 
 from typing import Any
 

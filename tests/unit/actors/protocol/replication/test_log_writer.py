@@ -135,7 +135,7 @@ def driver() -> Driver:
     return Driver()
 
 
-# ---------------------------------------------------------------------- rule 1: commits
+# ---------------------------------------------------------------------- commits
 
 
 def test_frame_has_the_crc_of_the_previous_frame_and_the_commit_index(driver: Driver) -> None:
@@ -246,7 +246,7 @@ def test_compare_and_set_result_without_a_pending_request_breaks_an_invariant(dr
         driver.settled()
 
 
-# ---------------------------------------------------------------------- rule 2: a frame is never changed or withdrawn
+# ---------------------------------------------------------------------- a frame is never changed or withdrawn
 
 
 def test_lost_replica_is_sent_nothing_and_blocks_commits(driver: Driver) -> None:
@@ -317,7 +317,7 @@ def test_fence_response_from_a_disconnected_store_is_ignored(driver: Driver) -> 
     assert driver.log.missing == [B.name]
 
 
-# ---------------------------------------------------------------------- rule 3: a bounded window
+# ---------------------------------------------------------------------- a bounded window
 
 
 def test_frames_in_flight_stay_within_their_limit(driver: Driver) -> None:
@@ -329,7 +329,7 @@ def test_frames_in_flight_stay_within_their_limit(driver: Driver) -> None:
     assert driver.log.has_room
 
 
-# ---------------------------------------------------------------------- rule 4: join, copy, compare-and-set
+# ---------------------------------------------------------------------- join, copy, compare-and-set
 
 
 @pytest.mark.guarantee("G11")
@@ -523,7 +523,7 @@ def test_removed_replica_gets_no_more_frames(driver: Driver) -> None:
     assert driver.stored(C, sent.frames[0]) == []
 
 
-# ---------------------------------------------------------------------- rule 4: when a replica is replaced
+# ---------------------------------------------------------------------- when a replica is replaced
 
 
 def test_replica_that_never_connected_is_replaced_after_a_grace_period() -> None:
@@ -775,7 +775,7 @@ def test_writer_restores_its_uncommitted_frames_after_all_replicas_lost_their_da
     assert driver.settled()[0] == FramesCommittedEffect(14)
 
 
-# ---------------------------------------------------------------------- rule 4: backfills and range merges
+# ---------------------------------------------------------------------- backfills and range merges
 
 LAST = (A, B, D)
 
@@ -900,7 +900,7 @@ def test_ensemble_change_waits_for_a_pending_merge_of_frame_ranges() -> None:
     assert asks_join(driver.settled()) == [(E.key, 1)]
 
 
-# ---------------------------------------------------------------------- rule 4: what a new replica holds when it is declared
+# ---------------------------------------------------------------------- what a new replica holds when it is declared
 
 
 @pytest.mark.guarantee("G2")
@@ -927,7 +927,7 @@ def test_frame_ranges_never_merge_while_a_replica_lacks_some_of_their_frames() -
         assert kinds(driver.settled()) == [], "frames 11 and 12 are not on C's disk"
 
 
-# ---------------------------------------------------------------------- rule 5: one process, one epoch
+# ---------------------------------------------------------------------- one process, one epoch
 
 
 @pytest.mark.parametrize("code", [Code.DEPOSED, Code.NOT_CHAINED])
@@ -958,7 +958,7 @@ def test_partition_record_that_arrives_after_the_writer_has_started_is_ignored(d
     assert driver.told(RecordReadEvent(1, None)) == []
 
 
-# ---------------------------------------------------------------------- rule 6: the tail first
+# ---------------------------------------------------------------------- the tail first
 
 
 def test_recovered_frames_are_committed_unchanged_before_the_partition_opens() -> None:
@@ -983,7 +983,7 @@ def test_recovered_frames_are_not_resent_to_a_replica_that_has_them_all() -> Non
     assert effects == [FramesCommittedEffect(14)]
 
 
-# ---------------------------------------------------------------------- rule 7: announcing commits
+# ---------------------------------------------------------------------- announcing commits
 
 
 def test_idle_writer_sends_one_empty_frame_to_tell_the_stores_of_the_last_commit(driver: Driver) -> None:
@@ -1062,7 +1062,7 @@ def test_writer_reports_the_number_of_machines_that_hold_each_message() -> None:
     assert (driver.log.copies, driver.log.machines) == (3, 2)
 
 
-# ---------------------------------------------------------------------- rules 9 and 10: moves and releases
+# ---------------------------------------------------------------------- moves and releases
 
 
 def test_the_source_of_a_move_leaves_after_the_backfill_and_is_released_once_no_range_names_it(driver: Driver) -> None:

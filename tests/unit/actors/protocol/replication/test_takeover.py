@@ -100,7 +100,7 @@ def ended(effects: list[Any]) -> str:
     return end.text
 
 
-# ---------------------------------------------------------------------- rules 1 and 2: preconditions
+# ---------------------------------------------------------------------- preconditions
 
 
 def test_the_first_writer_of_a_backup_has_an_epoch_that_shows_the_restore() -> None:
@@ -177,7 +177,7 @@ def test_takeover_waits_a_limited_time_for_a_majority_of_replicas_to_connect() -
     assert attempt.heard(A) == []
     assert attempt.ticked(SILENT_MS - 1) == [QueryHeartbeatEffect(A.key)]
     (claim,) = attempt.ticked(1)
-    assert isinstance(claim, WriteRecordEffect), "one certain replica is enough (G11)"
+    assert isinstance(claim, WriteRecordEffect), "one certain replica is enough"
 
 
 def test_writer_with_a_recent_heartbeat_at_one_store_is_not_replaced() -> None:
@@ -236,7 +236,7 @@ def test_takeover_queries_a_replica_even_if_its_incarnation_has_increased() -> N
     assert attempt.read() == [QueryHeartbeatEffect(damaged(A).key)]
 
 
-# ---------------------------------------------------------------------- rule 3: the claim, then the fences
+# ---------------------------------------------------------------------- the claim, then the fences
 
 
 def test_takeover_fences_the_latest_replicas_after_claiming_the_partition() -> None:
@@ -274,7 +274,7 @@ def test_refused_fence_aborts_the_takeover() -> None:
     assert "epoch 7 was seen" in ended(attempt.machine.handle(FenceRefusedEvent(B.key, "epoch 7 was seen here")))
 
 
-# ---------------------------------------------------------------------- rule 4: the tail, chosen once
+# ---------------------------------------------------------------------- the tail, chosen once
 
 BASE = chain(1, 1)
 LONGER = chain(1, before=BASE)
@@ -432,7 +432,7 @@ def test_log_that_ends_before_the_last_frame_range_is_reported_as_data_loss() ->
     assert "proof of loss" in ended(attempt.fenced(A, BASE))
 
 
-# ---------------------------------------------------------------------- rule 4: reading the tail
+# ---------------------------------------------------------------------- reading the tail
 
 
 def fetching() -> Attempt:
@@ -505,7 +505,7 @@ def test_unrequested_page_is_ignored() -> None:
     assert attempt.machine.handle(FramesFetchedEvent(LOG)) == []
 
 
-# ---------------------------------------------------------------------- rule 5: then an ordinary writer
+# ---------------------------------------------------------------------- then an ordinary writer
 
 
 def test_new_writer_resends_the_recovered_frames_unchanged_as_uncommitted_frames() -> None:

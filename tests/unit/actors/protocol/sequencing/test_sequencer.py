@@ -562,9 +562,9 @@ class AgainstAModel(RuleBasedStateMachine):
         for session, sender, first_n, count, first_seq, _ in acks(effects):
             for k in range(count):
                 number = (session, sender, first_n + k)
-                assert number in in_log, "an ack before the commit (G1)"
+                assert number in in_log, "an ack before the commit"
                 seq = first_seq and first_seq + k
-                assert self.acked.setdefault(number, seq) == seq, "two different seqs for one number (G5)"
+                assert self.acked.setdefault(number, seq) == seq, "two different seqs for one number"
                 body = self.numbers[session, sender][first_n + k - 1]
                 assert (seq == 0) == (body is None)
                 if seq:

@@ -125,11 +125,7 @@ class SessionConfig:
 
 
 def trust_of(config: StoreConfig | SessionConfig) -> Trust:
-    """Return the actor's tokens and certificates.
-
-    The token file overrides `config.token`, because an actor restarts with its original configuration, whose token may be out
-    of date.
-    """
+    """The token file overrides `config.token`, because an actor restarts with its original, possibly outdated configuration."""
     return Trust(config.token, config.data and f"{config.data}/token", config.tls, config.mutual, config.encrypts)
 
 

@@ -175,7 +175,6 @@ def root(context: typer.Context, version: Annotated[bool, typer.Option("--versio
 
 
 def main() -> None:
-    """Entry point of the `trilogue` script."""
     prepare_streams()
     stop_once()
     try:

@@ -682,10 +682,7 @@ class SyncClient:
 
 
 def with_client[Result](client: SyncClient, work: Callable[[Client], Coroutine[Any, Any, Result]]) -> Result:
-    """Run `work` with the underlying `Client` in its thread and return the result.
-
-    This lets the same code serve a `Client` and a `SyncClient`.
-    """
+    """Run `work` with the underlying `Client` in its thread, so that the same code serves a `Client` and a `SyncClient`."""
     return client._call(lambda: work(client._client))
 
 

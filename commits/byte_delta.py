@@ -214,7 +214,6 @@ class PatchedString:
         self._piece_bytes_min = piece_bytes_min
 
     def apply(self, delta: Delta) -> None:
-        """Replace the string by the one that the delta describes."""
         old = self._pieces
         starts = [0, *accumulate(map(len, old))]
         if (len(old) + len(delta)) * self._piece_bytes_min > starts[-1]:
@@ -240,7 +239,6 @@ class PatchedString:
 
 
 def _equal_after(old: bytes, old_at: int, new: bytes | memoryview, new_at: int, bytes_max: int) -> int:
-    """Return how many bytes are equal from these offsets on."""
     view = memoryview(new)
     count, step = 0, ANCHOR_BYTES
     while step := min(step, bytes_max - count):
@@ -252,7 +250,6 @@ def _equal_after(old: bytes, old_at: int, new: bytes | memoryview, new_at: int, 
 
 
 def _equal_before(old: bytes, old_at: int, new: bytes | memoryview, new_at: int, bytes_max: int) -> int:
-    """Return how many bytes are equal just before these offsets."""
     view = memoryview(new)
     count, step = 0, ANCHOR_BYTES
     while step := min(step, bytes_max - count):

@@ -123,7 +123,6 @@ class Append:
 
     @property
     def added_bytes(self) -> int:
-        """How much longer the stream has become."""
         return self._chunked_bytes + len(self._tail) - len(self.former.tail)
 
     def manifest(self, seqs: Iterable[int], cost_bytes: int) -> ChunkManifest:

@@ -92,7 +92,6 @@ def unpack(body: bytes) -> Any:
 
 
 def bounded(text: str, characters_max: int) -> str:
-    """Return the start of a text, in a form that `pack` accepts."""
     return text[:characters_max].encode(errors="replace").decode()
 
 
@@ -145,7 +144,6 @@ class Parked(NamedTuple):
         return self.cause in (ParkCause.CHOICE, ParkCause.RECURS, ParkCause.COMPENSATION)
 
     def with_error(self, type_name: str, message: str) -> Parked:
-        """Return a copy that names the exception which has ended the last attempt."""
         return self._replace(
             error_type=bounded(type_name, ERROR_TYPE_CHARACTERS_MAX), error_message=bounded(message, MESSAGE_CHARACTERS_MAX)
         )
@@ -359,10 +357,7 @@ class HandlerCommit(NamedTuple):
         return [joined(bodies, headers.get((target, identity, first_n), ())) for target, identity, first_n, bodies in sends]
 
     def with_results(self, last: HandlerCommit, results: Results, number: int, limits: Limits) -> HandlerCommit:
-        """Return a copy of this commit that holds the new `results` and the unarchived results of `last`.
-
-        The copy will be stored as commit `number`.
-        """
+        """Return a copy that will be commit `number`, with the new `results` and the unarchived results of `last`."""
         results, archive = last.next_results(results, number, limits)
         return self._replace(results=results, archive=archive)
 
@@ -505,7 +500,6 @@ class GroupSessionNames:
         return [self._here(prefix + plain_name(session)) for prefix in kind.prefixes(self.group)]
 
     def alarms(self, span: int) -> str:
-        """Return the name of the session that holds the timer wake-ups of the ten-minute interval `span`."""
         return self._here(f"{self.all_alarms}{span}")
 
     def sender(self, session: str) -> str:

@@ -182,7 +182,6 @@ class FailureNote(NamedTuple):
         return self.next_seq or self.continuation.failed_seq
 
     def is_kept(self, now_us: int) -> bool:
-        """Return whether a failure has not expired."""
         return now_us < self.continuation.failed_us + self.shelf.kept_us
 
     def resumed_by(self, seq: int) -> FailureNote:
@@ -229,7 +228,6 @@ class FailedWork(NamedTuple):
 
 
 def work_in(records: Sequence[Any]) -> FailedWork:
-    """Decode the records of `FailedWork.records`."""
     (body, traceback, steps, call_seqs, signals, *_), *entries = records
     return FailedWork(body, traceback, steps, call_seqs, [CallSignal(*one) for one in signals], entries)
 
@@ -327,7 +325,6 @@ class ActorFailures:
         self._failures: dict[Hashable, dict[int, FailureNote]] = {}  # Those of each chain, by their seqs.
 
     def add(self, notes: Iterable[FailureNote]) -> None:
-        """Take in notes."""
         for note in notes:
             origin = note.continuation.origin
             self._next_seqs.setdefault(origin, set()).add(note.seq)

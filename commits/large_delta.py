@@ -59,8 +59,6 @@ PARTS_MAX: Final = 32_768
 
 
 class ColumnBuffer(NamedTuple):
-    """`lengths` has the numbers of items of the arrays in the buffer's batch."""
-
     span: range
     lengths: frozenset[int]
 

@@ -143,7 +143,6 @@ class FailingStep(NamedTuple):
 
     @property
     def error(self) -> str:
-        """The error's type and message."""
         return f"{self.error_type}: {self.message}" if self.message else self.error_type
 
 

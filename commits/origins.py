@@ -40,7 +40,6 @@ class Trail(NamedTuple):
 
 
 def trail_of(stored: Sequence[Any]) -> Trail:
-    """Parse a commit's trail, ignoring fields from later versions."""
     return Trail(*stored[: len(Trail._fields)])
 
 
@@ -60,10 +59,7 @@ def with_skipped(stored: Sequence[Any] | None, first: int, last: int) -> Sequenc
 
 
 def with_timer(stored: Sequence[Any] | None, cursor: int, name: str, due_us: int, cause: int = 0) -> Sequence[Any] | None:
-    """Return the trail with a timer added that fired after message `cursor`.
-
-    A `due_us` of 0 means that the timer was skipped.
-    """
+    """Add a timer that fired after message `cursor`. A `due_us` of 0 means that it was skipped."""
     if stored is None or (earlier := (trail := trail_of(stored)).timers) is None:
         return stored
     timers = [*earlier, (cursor, name, due_us)]
@@ -106,7 +102,6 @@ class SenderKind(IntEnum):
 
     @property
     def outbox_id(self) -> str:
-        """An outbox id of this kind."""
         return _OUTBOX_IDS[self]
 
 

@@ -76,7 +76,6 @@ class StoredState(NamedTuple):
 
 
 def inline(packed: bytes) -> StoredState:
-    """Return a state that is stored in its commit."""
     return StoredState(packed, packed)
 
 
@@ -222,7 +221,6 @@ class StateReader(ChunkReader):
         self._builders: dict[int, Any] = {}
 
     def stored(self) -> StoredState:
-        """Return the state, after `finish`."""
         logged = self._root.joined()
         root = logged if len(logged) > _UNPACKED_ROOT_BYTES_MAX else with_mark_packed(logged, pack_mark)
         collections = {number: builder.finish() for number, builder in self._builders.items()}

@@ -30,7 +30,6 @@ class Tree(NamedTuple):
     is_leaf: bool = True
 
     def get(self, key: Any) -> Any:
-        """Return the key's value, or None."""
         at = bisect_right(self.keys, key) - 1
         if at < 0:
             return None
@@ -146,7 +145,6 @@ class TimerIndex(Timers):
         return self._next_place if former is None else former.place
 
     def changed(self, name: str, timer: PlacedTimer | None) -> TimerIndex:
-        """Return a copy with this timer, or without one of this name."""
         former, by_turn, next_place = self.by_name.get(name), self._by_turn, self._next_place
         if former is not None:
             by_turn = by_turn.changed(_turn_of(name, former), None)

@@ -102,8 +102,6 @@ class Order:
 
 
 class CrashPlan:
-    """The requested crashes of one test system, and those that have happened."""
-
     def __init__(self) -> None:
         self.orders: list[Order] = []
         self.crashes: list[CrashPoint] = []

@@ -60,8 +60,6 @@ def at_every_crash_point[Test: Callable[..., Any]](
 
 
 class _Exploration:
-    """The runs of one test."""
-
     def __init__(self, test: Callable[..., Any], arguments: tuple[Any, ...], options: dict[str, Any]) -> None:
         self._test = test
         self._arguments = arguments
@@ -120,7 +118,6 @@ class _Exploration:
             raise AssertionError(f"the planned crash {point} did not happen. {self._probable_cause(point, system)}")
 
     def _probable_cause(self, point: CrashPoint, system: TestSystem) -> str:
-        """Explain why a run has not reached a point that the first run passed."""
         with contextlib.suppress(HandlerFailed, NotSettled, UsageError):
             self._first.settle()
         if len(self._first._plan.passed) > self._first_passed:

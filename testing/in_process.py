@@ -37,8 +37,6 @@ class _MemoryJournal(Journal):
 
 
 class _MemoryStore(StoreActor):
-    """A store whose journal, index and votes are in memory."""
-
     async def _open(self) -> Journal:
         config, medium = self._config, MemoryMedium(MemoryDisk(), Path(os.devnull))
         self._acceptor = self._acceptor_in(None)
@@ -74,7 +72,6 @@ class InProcessActors:
         self._actors: list[StoreActor | SessionActor] = []
 
     async def start(self) -> None:
-        """Start the actors in the running loop, and assign the partitions."""
         config = StoreConfig(STORE, str(self._directory or os.devnull), allow_tmpfs=True, **self._shared_config())
         self._actors.append(store := (_MemoryStore if self._directory is None else StoreActor)(config))
         self.store_address = await store.ready()
@@ -106,7 +103,6 @@ class InProcessActors:
         return self.store_address
 
     async def close(self) -> None:
-        """Stop listening, and close all connections."""
         for actor in reversed(self._actors):
             await actor._server.close()
 
@@ -150,6 +146,5 @@ class MemoryBackend:
         self.addresses = self._actors.addresses
 
     def close(self) -> None:
-        """Stop the actors, and discard their data."""
         self._thread.close(self._actors.close)
         self._actors.close_files()

@@ -46,8 +46,6 @@ class Held:
 
 
 class CompletionOrder:
-    """The work that one test system holds back."""
-
     def __init__(self, seed: int) -> None:
         self._seed = seed
         self._held: list[Held] = []
@@ -92,7 +90,6 @@ class CompletionOrder:
         return min(work, key=lambda one: one.rank or 0, default=timeout)
 
     def release(self, held: Held) -> None:
-        """Let the result of `next` complete."""
         self._now_s = max(self._now_s, min(one.due_s for one in self._held))
         self._releases += 1
         self._held.remove(held)
@@ -156,14 +153,12 @@ class HandlerTimers:
         return any(timer.is_sleep for timer in self.pending)
 
     def skip(self, now_s: float) -> None:
-        """End the earliest one."""
         timer = min(self.pending, key=lambda timer: timer.due_s)
         self._skipped_s = max(self._skipped_s, timer.due_s - now_s)
         timer.fire()
 
 
 own_timers: Final = ContextVar[HandlerTimers | None]("own_timers", default=None)
-"""Set in a task whose handler's timers must not affect the others, nor the virtual clock."""
 
 
 class _Deadline(NamedTuple):
@@ -254,7 +249,6 @@ class WorkerLoop(asyncio.SelectorEventLoop):
 
     @property
     def is_busy(self) -> bool:
-        """Whether a handler sleeps, or may be waiting for a thread or a socket."""
         return self._timers.has_sleep or not self.is_undisturbed
 
     def _has_foreign_files(self) -> bool:

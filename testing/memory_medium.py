@@ -54,7 +54,6 @@ class MemoryMedium:
         return sorted(self._disk.segments)
 
     def sync(self, segment: int) -> int:
-        """Return the segment's size in bytes."""
         if segment not in self._disk.segments:
             raise self.damaged(segment, 0, "it is missing")
         return len(self._disk.segments[segment])
@@ -70,7 +69,6 @@ class MemoryMedium:
         return Corrupt(f"{where} of {self.name} is damaged at byte {offset}: {what}")
 
     def resume(self, segment: int, end: int, *, cut: bool) -> None:
-        """Truncate the segment if `cut` is set, and preallocate the remainder."""
         self._check_owner()
         data = self._disk.segments[segment]
         if cut:
@@ -95,7 +93,6 @@ class MemoryMedium:
         disk.segments[segment][offset : offset + total] = data
 
     def draft(self, segment: int) -> MemoryDraft:
-        """Return an empty draft, which can be filled and then replace the segment."""
         return MemoryDraft(self, segment, self._replace)
 
     def _replace(self, segment: int, data: bytearray) -> None:
@@ -110,10 +107,7 @@ class MemoryMedium:
         """Nothing is kept of a replaced segment."""
 
     def reason_to_end(self, full: bool) -> str:
-        """Return a reason to restart, or "" if there is none.
-
-        A restart is needed if another process has taken over the log, or if a full disk has space again.
-        """
+        """Return a reason to restart, or "": another process has taken over the log, or a full disk has space again."""
         if self._disk.owner != self._owner:
             return f"another process has taken {self.name}"
         has_room = self._disk.bytes_free is None or self._disk.bytes_free >= 2 * self.segment_bytes

@@ -36,6 +36,5 @@ class RayBackend:
         self.addresses, self.token = self._cluster.addresses, self._cluster.token
 
     def close(self) -> None:
-        """Stop the system, and delete its data."""
         self._cluster.shutdown()
         shutil.rmtree(self._directory, ignore_errors=True)

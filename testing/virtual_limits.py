@@ -30,11 +30,9 @@ class VirtualUses(LimitUses):
 
     @property
     def due_us(self) -> float:
-        """When the next cost expires."""
         return min(self._expiring, default=math.inf)
 
     def clock_moved(self) -> None:
-        """Let the due costs expire."""
         while (due_us := self.due_us) <= wall_us():
             self._expire(due_us)
 
@@ -62,7 +60,6 @@ def count_grants(permits: Permits) -> int:
 
 
 async def has_all_grants(permits: Permits) -> bool:
-    """Return whether the table has answered all that a worker has to declare, and the answers have changed nothing."""
     if not permits._is_wanted.is_set():
         return True
     if (connection := permits._connection) is None or any(uses._undeclared for uses in permits._named.values()):

@@ -99,7 +99,6 @@ class Observations:
     limited_threads: Counter[int] = field(default_factory=Counter)  # The same waits by their threads, if they have any.
 
     def note_alarm(self, due_us: int) -> None:
-        """Let the virtual clock stop at this time."""
         heapq.heappush(self.alarms_us, due_us)
         self.spans.add(due_us // SPAN_US)
 
@@ -110,8 +109,6 @@ class Observations:
 
 
 class ProbedWorker(HandlerWorker):
-    """A worker whose `run` raises `Crashed` at an injected crash."""
-
     def __init__(self, group: Group, client: Client, seen: Observations, resources: Resources) -> None:
         # All workers have the same name. A new worker that finds a claim in its own name knows at once that the holder crashed.
         super().__init__(group, client, WorkerSlot(group.name, "test", 0, 1), own_ray_work)
@@ -262,7 +259,6 @@ class ProbedPartition(_PartitionWorker):
 
     @property
     def is_idle(self) -> bool:
-        """Whether all work that the dispatcher knows of is done."""
         return self.waits_for_handlers and not self._dispatcher.busy
 
     @property
@@ -321,7 +317,6 @@ class ProbedPartition(_PartitionWorker):
 
     @property
     def waits(self) -> int:
-        """The number of calls that this partition's handlers await."""
         return self._waits.total()
 
     async def has_outcome(self, wait: AwaitedResult) -> bool:
@@ -351,7 +346,6 @@ class ProbedPartition(_PartitionWorker):
         return True
 
     def clock_moved(self) -> None:
-        """Make the dispatcher read the clock."""
         self._schedule()
 
     async def review_failures(self) -> None:

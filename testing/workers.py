@@ -64,7 +64,6 @@ class VirtualClock:
         self.us = time.time_ns() // 1000 if start_us is None else start_us
 
     def __call__(self) -> int:
-        """Return the time in µs."""
         return self.us
 
 
@@ -141,7 +140,6 @@ class WorkerRunner:
         return "\n".join([*lines, "it waits at", stack_of(self._running[name], hidden=())])
 
     async def stop(self, name: str) -> None:
-        """Stop the group's worker gracefully, if it has one."""
         while (task := self._running.get(name)) is not None:
             if name in self._workers:
                 self._workers[name].stop()
@@ -237,8 +235,6 @@ class WorkerRunner:
             self._tasks.spawn(catch_up(), "the clock")
 
     async def hint_at_blocked_calls(self, tell: Callable[[dict[str, str], float], None]) -> None:
-        """From now on, pass the reasons why sessions' calls cannot return to `tell`."""
-
         async def watch() -> None:
             while True:
                 before = self.seen.effects, self._clock.us
@@ -266,7 +262,6 @@ class WorkerRunner:
     # ------------------------------------------------------------------ the order of concurrent work
 
     async def vary_order(self, seed: int) -> None:
-        """From now on, let concurrent work complete in the order that `seed` determines."""
         self._loop.order = CompletionOrder(seed)
         self._tasks.spawn(self._release_work(self._loop.order), "the order of concurrent work")
 

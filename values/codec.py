@@ -45,10 +45,7 @@ class ValueCodec:
                 return self._dump(value, memory, True, bound_bytes)
 
     def load(self, packed: bytes, memory: Memory | None = None) -> Any:
-        """Deserialize a value, or raise `BadValue`.
-
-        Stored fields that the value's classes no longer have are saved in `memory`.
-        """
+        """Raises `BadValue`. Stored fields that the value's classes no longer have are saved in `memory`."""
         data, mark = self.split(packed)
         return self.decode(data, mark, memory or Memory())
 
@@ -86,7 +83,6 @@ class ValueCodec:
 
     @contextmanager
     def naming(self) -> Iterator[None]:
-        """Turn any exception into a `BadValue` that names the value."""
         try:
             yield
         except BadValue as error:

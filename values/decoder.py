@@ -198,7 +198,6 @@ class Decoder:
         return self.decode(data, ["dict" if detail else None, detail, marks] if detail or marks else None, hint)
 
     def _collection(self, data: Any, detail: Any, marks: Any, option: Option) -> Any:
-        """Build a durable collection from the stored form of a list or a dict."""
         cls: Any = option.cls
         if self._memory.items is None:
             return cls(self._build(cls._plain, data, detail, marks, option))

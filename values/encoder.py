@@ -89,7 +89,6 @@ TAGS: Final[dict[type, str]] = {cls: cls.__name__ for cls in BUILT_IN}
 FACTORIES: Final = {cls.__name__: cls for cls in BUILT_IN if cls.__name__ in ("Decimal", "Counter", "OrderedDict")} | {
     cls.__name__: cls for cls in (bool, int, float, str, bytes, *COLLECTIONS)
 }
-"""The default factories that a stored defaultdict may have."""
 BASES: Final = (OrderedDict, defaultdict, *COLLECTIONS, int, float, str, bytes)
 """Subclasses of these types can be stored."""
 _MSGPACK_BASES: Final = (*PRIMITIVES, dict, list, tuple)
@@ -112,7 +111,6 @@ def item_hints(cls: type, option: Option, count: int) -> Iterable[Hint]:
 
 
 def check(value: Any, hint: Hint, option: Option) -> None:
-    """Raise `Mismatch` if the value violates a declarative constraint of the hint."""
     is_literal = option.source is Literal and all(one.source is Literal for one in hint.options if one.cls is option.cls)
     if is_literal and value not in hint.literals:
         raise Mismatch(f"{value!r} is not one of {hint.literals}")
@@ -206,7 +204,6 @@ class Encoder:
         """If set, large buffers are collected here, and the data has ``large.size_bounds`` for them."""
 
     def encode(self, value: Any, hint: Hint) -> Encoded:
-        """Return the data and the type annotation of a value that is declared with this hint."""
         cls = type(value)
         if cls in hint.exact and not self._is_careful:
             return value, None
@@ -312,7 +309,6 @@ class Encoder:
         return encoded
 
     def _collection(self, value: Any, hint: Hint) -> Encoded:
-        """Encode a durable collection, or a list or a dict where a durable collection is declared."""
         view = value if type(value) in DURABLE_CLASSES else DURABLE[type(value)](value)
         option = hint.by_class.get(type(view)) or (UNDECLARED if hint.is_any else None)
         if option is None:
@@ -662,7 +658,6 @@ def _may_hold_secrets(hint: Hint) -> bool:
 
 @lru_cache(CLASSES_CACHED_MAX)
 def _serialized_names(record: RecordSchema, is_whole: bool) -> list[str]:
-    """Return the fields in which a custom serializer may write an enum's member or a named tuple."""
     fields = record.hints if is_whole else record.custom_fields
     return [name for name in fields if declares_names(record.hints[name])]
 

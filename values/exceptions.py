@@ -24,7 +24,6 @@ if TYPE_CHECKING:
 PART_BYTES_MAX: Final = 4_096
 """The limit on an exception's stored `args`, and on each of its attributes."""
 PARTS_MAX: Final = 32
-"""The limit on the number of an exception's stored arguments, attributes and sub-exceptions."""
 OBJECTS_BYTES_MAX: Final = 8_192
 """The limit on all HTTP objects and exceptions that an exception holds in its attributes."""
 SUBCLASSES_CACHED_MAX: Final = 1_024

@@ -28,7 +28,6 @@ def may_have_marks(text: str) -> bool:
 
 
 def without_marks(text: str) -> str:
-    """Return the text as it would be if the catalogue had declared no field."""
     return _STRING.sub(r"\2", text)
 
 

@@ -49,7 +49,6 @@ _SCALAR_TYPES: Final = {
     "character": "string",
     "datetime64": "string",
 }
-"""The JSON type of each of numpy's scalar types."""
 _SECRET_SCHEMA: Final[Any] = TypeAdapter(Secret[int]).core_schema
 
 
@@ -121,7 +120,6 @@ def has_foreign_types(hint: Hint) -> bool:
 
 
 def has_conversions(hint: Hint) -> bool:
-    """Whether pydantic would run any of the user's code to validate a value of this hint."""
     for one in hints_within(hint, enters_records=True):
         records = [record_for(option.cls, option) for option in one.options if is_record(option.cls)]
         if one.has_validators or any(record.has_validators or record.initializers for record in records):

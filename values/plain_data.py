@@ -24,11 +24,9 @@ from trilogue.values.type_hints.models import RecordSchema, hints_within
 from trilogue.values.value_format import PRIMITIVES
 
 BASE_TYPES: Final = {int: "integer", float: "number", str: "string", bytes: "string", bytearray: "string"}
-"""The JSON type of the subclasses of each built-in type."""
 
 
 def is_foreign(cls: type) -> bool:
-    """Whether pydantic has no schema for a class that can be stored."""
     is_derived = issubclass(cls, tuple(BASE_TYPES)) and cls not in PRIMITIVES and not issubclass(cls, Enum)
     return is_numpy(cls) or is_always_tagged(cls) or (is_derived and not has_own_schema(cls))
 
@@ -64,7 +62,6 @@ def _fitting_fields(data: dict[str, Any], record: RecordSchema) -> int:
 
 @lru_cache(CLASSES_CACHED_MAX)
 def has_migrations(hint: Hint) -> bool:
-    """Whether the hint declares a class with `__migrate__` at any depth."""
     return any(hasattr(cls, "__migrate__") for one in hints_within(hint, enters_records=True) for cls in one.by_class)
 
 

@@ -16,10 +16,7 @@ from trilogue.values.value_format import BadValue
 
 
 class Scalar(NamedTuple):
-    """A scalar type's codec.
-
-    `dump` returns the data and extra type information, such as a time zone. `load` takes these two values.
-    """
+    """`dump` returns the data and extra type information, such as a time zone. `load` takes these two values."""
 
     dump: Callable[[Any], tuple[Any, Any]]
     load: Callable[[Any, Any], Any]

@@ -191,16 +191,12 @@ def unpack_plain(packed: bytes) -> Any:
 
 
 def pack_mark(mark: Mark) -> Mark:
-    """Return the type annotation, compressed if it is large.
-
-    It compresses well, because a collection's items tend to have equal annotations.
-    """
+    """Compress a large annotation. That pays, because a collection's items tend to have equal annotations."""
     packed = pack_exact(mark)
     return mark if len(packed) <= _UNCOMPRESSED_MARK_BYTES_MAX else zlib.compress(packed, 1)
 
 
 def unpack_mark(stored: Mark) -> Mark:
-    """Return the type annotation, decompressing it if `pack_mark` compressed it."""
     return unpack_plain(zlib.decompressobj().decompress(stored, _MARK_BYTES_MAX)) if type(stored) is bytes else stored
 
 
@@ -246,7 +242,6 @@ def _array_in_place(packed: bytes) -> tuple[memoryview, Mark] | None:
 
 
 def with_mark_packed(packed: bytes, pack: Callable[[Mark], Mark]) -> bytes:
-    """Return an equivalent serialized value whose type annotation is stored as `pack` returns it."""
     if packed[:1] not in MARKED_STARTS:
         return packed
     is_sealed = packed[:1] == SEALED

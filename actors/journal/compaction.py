@@ -63,14 +63,10 @@ type AsSpan = Callable[[int, int, Position, bytes], Span | None]
 """(partition, index, position, compacted frame) -> the frame as a span, or None if it must not be merged."""
 
 type Record = tuple[int, Header, bytes]
-"""A record's offset, header and bytes."""
 
 
 class Moves:
-    """The new locations of a compacted segment's frames, by partition and in segment order.
-
-    They are kept in arrays, because a segment can have over 100,000 frames.
-    """
+    """The new locations of a compacted segment's frames, in segment order. They are in arrays: there can be over 100,000."""
 
     def __init__(self) -> None:
         self._rows: dict[int, tuple[array[int], ...]] = {}
@@ -233,10 +229,7 @@ class Compaction:
         return next((at for at, header in headers if self._belongs(at, header)), old.size)
 
     def _belongs(self, offset: int, header: Header) -> bool:
-        """Return True if the record belongs at `offset`.
-
-        A control record belongs there if it embeds that location. A frame belongs there if the store expects it at that offset.
-        """
+        """A control record belongs at the location that it embeds, and a frame at the offset where the store expects it."""
         if header.flags:
             return (header.count, header.index) == (self.number, offset)
         return self._is_held(header.partition, header.index, Position(self.number, offset, header.frame_bytes))

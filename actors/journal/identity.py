@@ -170,10 +170,7 @@ def unusable(directory: Path, error: OSError) -> DirectoryUnusable:
 
 
 def _try_to_write(directory: Path) -> None:
-    """Check that the directory is writable by creating and removing a file. A full disk does not count as an error.
-
-    Permission bits would give the wrong answer for root and on read-only mounts.
-    """
+    """Create and remove a file, because permission bits mislead for root and on read-only mounts. A full disk is no error."""
     probe = directory / "probe.tmp"
     try:
         os.close(private(probe, os.O_WRONLY | os.O_CREAT))

@@ -51,7 +51,6 @@ from trilogue.actors.status import JournalStatus
 _new = tuple.__new__
 
 Record = FenceRecord | JoinRecord | FillRecord
-"""The types of control record that can be appended to the journal."""
 type Copied = Buffer | Record | IncarnationRaised | Gap
 """The entries that can be copied from another log."""
 

@@ -29,11 +29,7 @@ ZEROS = bytes(BLOCK_BYTES)
 
 @dataclass(frozen=True, slots=True)
 class Identity:
-    """A store's identity.
-
-    `incarnation` is raised when the store may have lost acknowledged data. The store is then not a replica of any partition
-    until it rejoins.
-    """
+    """`incarnation` is raised when the store may have lost acknowledged data. It is then no replica until it rejoins."""
 
     store: str
     incarnation: int
@@ -99,11 +95,8 @@ class Reserve(Protocol):
 
 class Medium(Source, Protocol):
     name: str
-    """The backend's name in user-facing messages."""
     directory: Path
-    """The store's directory, for files that are derived from the log."""
     segment_bytes: int
-    """The target size of a segment, in bytes."""
     capacity: int
     """The space allocated for the last segment, in bytes."""
     next_incarnation: int

@@ -372,10 +372,7 @@ class Scanner:
         return False
 
     def _intact_headers(self, file: SegmentReader, offset: int) -> Iterator[tuple[int, Header, bool]]:
-        """Yield (offset, header, whether the payload is intact) for each intact header from `offset` on.
-
-        Headers that lie inside another record are skipped.
-        """
+        """Yield (offset, header, whether the payload is intact) from `offset` on, except for headers inside other records."""
         skip_to = offset
         for at, header in intact_headers(file, self.identity.log_id, offset):
             if at >= skip_to:

@@ -50,7 +50,6 @@ JSON_LAYOUT: Final = 0
 NOTE_OVERHEAD_BYTES: Final = 8 * 1024
 
 type Fields = dict[str, Any]
-"""A manifest as parsed JSON."""
 
 
 class Location(Protocol):

@@ -27,7 +27,6 @@ from trilogue.actors.protocol.format.frames import ANY_FRAME_BYTES, Header
 
 BATCH_BYTES: Final = 1024 * 1024
 JUMP_BITS: Final = 40
-"""The width in bits of the random number that is added to a store's incarnation if its last incarnation is unknown."""
 
 type Progress = Callable[[str, float], None]
 """Receives the current phase, and the fraction of it that is done."""

@@ -283,10 +283,7 @@ def migrate(store: StoreLocation, identity: Identity, progress: Progress) -> Non
 
 
 def clean_up(store: StoreLocation, identity: Identity) -> None:
-    """Delete a migrated store's format 1 keys and its index.
-
-    If a log was damaged, the keys are kept, because they may hold data that was not copied.
-    """
+    """Delete the keys of format 1 and the index. A damaged log keeps its keys, which may hold data that was not copied."""
     for path in store.directory.glob("index.db*"):
         path.unlink()
     with contextlib.closing(_Connections(store)) as connections:

@@ -30,9 +30,7 @@ from trilogue.actors.protocol.rights import Rights
 from trilogue.actors.runtime.clocks import wall_us
 
 VERSION: Final = 17
-"""The newest wire protocol version (``trilogue.wire``) that this release supports."""
 OLDEST: Final = 17
-"""The oldest wire protocol version that this release supports."""
 NONCE_BYTES: Final = 32
 TLS_ONLY: Final = "this port speaks only TLS"
 WRONG_TOKEN: Final = "the token is wrong, or was retired: use the token file that `trilogue up` wrote, or ask for a new token"
@@ -161,10 +159,7 @@ class Handshake:
                 raise ProtocolError("the handshake result has an unknown shape")
 
     def _too_old(self, peer: str, newest: int) -> str:
-        """Return a message that asks the user to upgrade `peer`.
-
-        The message says whether `peer` is the client or the server, because both may be on one host.
-        """
+        """Say whether the `peer` that needs an upgrade is the client or the server, because both may be on one host."""
         host = peer.rpartition(":")[0] or peer
         need = f"it speaks version {newest}, and {self._oldest} is needed"
         side = _CLIENT_IS_OLDER if self.accepting else _SERVER_IS_OLDER

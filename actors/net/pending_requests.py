@@ -15,10 +15,7 @@ SCAN_GAP_S_EACH = 20e-6
 
 
 class PendingRequests:
-    """Holds a future for each request, and fails it with `Unavailable` if no response can arrive in time.
-
-    All requests share one timer, because separate timers would double a request's cost.
-    """
+    """Fails each request with `Unavailable` if no response can come in time. All share a timer, which halves their cost."""
 
     __slots__ = ("_late", "_loop", "_was_concurrent", "ids", "is_alone", "waiting")
 

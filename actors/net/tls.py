@@ -276,8 +276,7 @@ def read_pem(path: str | os.PathLike[str]) -> bytes:
 
 @contextlib.contextmanager
 def for_openssl(path: Path) -> Iterator[Path]:
-    """Yield the path of a file that has the cleaned contents (`read_pem`). A file is needed because the `ssl` module loads keys
-    only from files."""
+    """Yield a file with the cleaned contents (`read_pem`), because the `ssl` module loads keys only from files."""
     if (pem := read_pem(path)) == path.read_bytes():
         yield path
         return

@@ -142,8 +142,7 @@ def secret_of(system_token: str, grant: str) -> str:
 
 @lru_cache(maxsize=256)
 def rights_in(grant: str) -> Rights | None:
-    """Decode a token's rights, or return None if `grant` is empty. Raises `NotAuthorized` if it is invalid. An unknown field is
-    invalid too, because it might restrict access."""
+    """Return None for an empty `grant`. Raises `NotAuthorized`, also for an unknown field, which might restrict access."""
     try:
         return check_rights(Rights(**json.loads(base64.urlsafe_b64decode(grant + "==")))) if grant else None
     except ValueError, TypeError, RecursionError, UsageError:

@@ -18,7 +18,6 @@ from typing import Final, NamedTuple
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 
 REGEX_CHARACTERS_MAX: Final = 256
-"""The maximum total length of the globs in one regular expression."""
 REGEX_SEARCHED_CHARACTERS_MAX: Final = 24
 """How many of those characters may follow a `*`."""
 PREFIXES_MAX: Final = 16

@@ -89,11 +89,6 @@ def imported_id_of(form: BodyForm, body: bytes, packed_headers: bytes = b"") -> 
     return IMPORTED_POSTED_ID if form == BodyForm.POSTED and len(values) > 1 else IMPORTED_ID
 
 
-def json_values(text: str, sender_id: str) -> list[Any] | None:
-    """Return the JSON values of an unedited body from this sender, or None if it is text."""
-    return values_of(text, form_of(RUN, sender_id))
-
-
 def values_of(text: str, form: BodyForm) -> list[Any] | None:
     """Return the JSON values of a body, or None if it is text."""
     if not _JSON_START.match(text) or form == BodyForm.TEXT:

@@ -210,10 +210,7 @@ def requests_in(message: wire.Message) -> int:
 
 
 class Budget:
-    """Rate-limits a principal with the generic cell rate algorithm (GCRA).
-
-    For each rate limit, it stores the time at which the principal's allowance will be full again.
-    """
+    """Rate-limits a principal by the generic cell rate algorithm: it stores when each allowance will be full again."""
 
     def __init__(self, limits: Limits, burst_ms: int = 0) -> None:
         self._burst_s = (burst_ms or limits.principal_burst_ms) / 1000

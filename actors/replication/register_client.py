@@ -284,8 +284,7 @@ class RegisterClient:
         return self._voter_sets.newest or await self._until_done(self._find_or_found)
 
     async def _find(self, number: int) -> None:
-        """Request voter set `number` from all stores and cache the first response. The stores that know the set are its own
-        voters and the voters of the next set."""
+        """Ask all stores for a voter set, and cache the first response. Its own voters and those of the next set know it."""
 
         async def ask(connection: Connection) -> VoterSet:
             _, known, members = await self._request(connection, wire.VoterSet(number))

@@ -242,8 +242,7 @@ class StoreRequests:
         return log is not None and log.committed > committed_before and bool(log.whole)
 
     def _with_predecessors(self, frame: bytes, fetched: dict[tuple[int, int], bytes]) -> list[bytes]:
-        """Return `frame` and the fetched frames just before it, up to the size of one write. Sending them together lets the
-        store sync once for all of them."""
+        """Return `frame` and the fetched frames just before it that fit one write, so that the store syncs once for all."""
         frames = [frame]
         room = self._limits.frame_bytes_target - len(frame)
         while True:

@@ -15,11 +15,7 @@ BUCKETS_S: Final = (0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 
 
 @dataclass(slots=True)
 class Counts:
-    """Totals since the process started.
-
-    `waits` is a histogram of commit or disk latencies. It has one bucket for each limit in `BUCKETS_S`, and one for longer
-    waits.
-    """
+    """Totals since the process started. `waits` counts latencies in a bucket for each of `BUCKETS_S`, and one for the rest."""
 
     bytes_in: int = 0
     bytes_out: int = 0

@@ -44,10 +44,7 @@ def copy_file(source: StrPath, target: StrPath) -> None:
 
 
 def make_private(*paths: StrPath) -> None:
-    """Close existing files or folders that every user can access.
-
-    One that is open only to a group stays so, because somebody has chosen that.
-    """
+    """Close existing paths that every user can access. One that is open only to a group stays so: somebody has chosen that."""
     for path in paths:
         with contextlib.suppress(OSError):
             if os.stat(path).st_mode & stat.S_IRWXO:

@@ -127,10 +127,7 @@ def _for_call(seq: int, record: bytes) -> bytes:
 
 
 class CallResults:
-    """Serves the callers that wait for results in one partition.
-
-    It must be given all committed runs, and every ack for a connection that has sent LISTEN.
-    """
+    """Must be given all of a partition's committed runs, and every ack for a connection that has sent LISTEN."""
 
     def __init__(self, partition: OpenPartition, waiters: ResultWaiters) -> None:
         self.waiters = waiters
@@ -338,8 +335,7 @@ class CallResults:
         return True
 
     def _answer_absent(self, lookup: ResultLookup, head: int) -> None:
-        """Report that the calls after seq `head` do not exist. The report must be sent before a new call gets one of those seqs
-        and is acked."""
+        """Report that no call follows seq `head`. That must be sent before a new call gets such a seq and is acked."""
         absent = [seq for seq in lookup.seqs if seq > head]
         self.waiters.found(lookup, absent)
         _send(lookup.source, [(lookup.session, seq, None) for seq in absent])

@@ -239,10 +239,7 @@ def _consecutive(keys: Iterable[str], known: dict[str, KnownKey]) -> Iterator[li
 
 
 async def time_at_end(log: ReplicatedLog, upto: int, waits: Callable[[str], None], session: str) -> tuple[int, Times, int]:
-    """Return the last record's time in µs, the log's clock jumps, and the session's last seq.
-
-    `upto` is the last frame, which must be committed.
-    """
+    """Return the last record's time in µs, the clock jumps and the session's last seq. `upto` is the last, committed frame."""
     last_stored_at_us, covered, [state], jumps = await retry_until(
         math.inf, partial(_ask, log, upto, [SessionStateQuery(session, [], [])]), lambda error: waits(str(error))
     )

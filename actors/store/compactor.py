@@ -475,10 +475,7 @@ class Compactor:
         return as_span
 
     def _left_of(self, erases: bool, folded: Callable[[PartitionIndex], FoldedRecords]) -> LeftOf:
-        """Return the function that compacts a frame.
-
-        The function leaves unindexed frames unchanged. It changes an obsolete frame only for an erasure.
-        """
+        """Return what compacts a frame. It leaves unindexed frames alone, and changes an obsolete one only for an erasure."""
         gone: dict[int, Callable[[int, list[Any]], bool]] = {}
         released_in = self._journal.released_in.copy()  # A segment must lose all of a log's frames, or none.
 

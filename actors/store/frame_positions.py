@@ -89,10 +89,7 @@ class PackedPositions(FrameTable):
             self._sizes[at] = size
 
     def move_row(self, at: int, frames: MovedFrames) -> bool:
-        """Apply the new positions of consecutive frames, starting at entry `at`.
-
-        If any frame is no longer at its old position, change nothing and return False.
-        """
+        """Apply the new positions from entry `at` on. If any frame has left its old one, change nothing and return False."""
         if not 0 <= at <= len(self) - len(frames.was):
             return False
         at = self.row_of(at)
@@ -103,10 +100,7 @@ class PackedPositions(FrameTable):
         return True
 
     def sizes(self, start: int, end: int) -> list[int]:
-        """Return the sizes in bytes of the frames from `start` up to but excluding `end`.
-
-        A span counts as its last frame.
-        """
+        """Return the bytes of each frame from `start` up to but excluding `end`. A span counts as its last frame."""
         sizes: list[int] = []
         end = min(end, len(self))
         while start < end:
@@ -373,10 +367,7 @@ class FramePositions:
             self._settle(base)
 
     def fill_run(self, segment: int, offsets: array[int], sizes: array[int], base: int) -> None:
-        """Record consecutive backfilled frames of one segment.
-
-        The frames must directly precede the chain, and have higher indexes than all frames in `_older`.
-        """
+        """Record consecutive backfilled frames of one segment. They must directly precede the chain, and follow `_older`."""
         places = PackedPositions()
         places.extend(segment, offsets, sizes)
         with self._lock:

@@ -68,10 +68,7 @@ class Pacing:
         return now_s - self.wrote_at_s < min(max(burst_s, QUIET_S_MIN), QUIET_S_MAX)
 
     def rest_s(self, done: Slice, now_s: float, *, busy: bool, asked: bool) -> float:
-        """Return the pause after a slice, in seconds.
-
-        `busy` is True if the store wrote recently. `asked` is True if there is urgent work.
-        """
+        """Return the pause after a slice. `busy` means that the store wrote recently, and `asked` that there is urgent work."""
         if not done.warm_frames:
             self._behind_since_s = self._lowest_frames = None
         elif self._behind_since_s is None:

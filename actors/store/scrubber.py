@@ -25,7 +25,6 @@ FRAME_COST_BYTES = 48 * 1024
 BATCH_BYTES = 256 * 1024
 
 type InThread = Callable[[Callable[[], Any]], Awaitable[Any]]
-"""Runs a function in the reader thread."""
 
 
 class ScrubTarget(NamedTuple):

@@ -226,7 +226,6 @@ def _parsed(given: list[str | None], form: str, least: int, most: int | None) ->
 
 
 def _stored_call(*given: str | None) -> tuple[str, str, int]:
-    """Return the class, the id and the seq that these words name."""
     class_name, actor_id, [seq] = _parsed([*given], "SEQ", 1, 1)
     if not re.fullmatch(r"[0-9]{1,20}", seq):
         raise UsageError(f"{seq!r:.100} is no SEQ: give the call's number, which `trilogue timeline` shows")
@@ -291,7 +290,6 @@ def _default_of(schema: Schema) -> str:
 
 
 def _type_of(schema: Schema) -> str:
-    """Return a short name for the JSON that a schema allows."""
     if "$ref" in schema:
         return str(schema["$ref"]).rpartition("/")[2]
     if union := schema.get("anyOf") or schema.get("oneOf"):

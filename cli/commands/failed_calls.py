@@ -42,8 +42,6 @@ class CallOptions(NamedTuple):
 
 
 class Confirmation(NamedTuple):
-    """How a command asks before it resumes or discards calls."""
-
     is_given: bool
     is_quiet: bool  # A script may parse both streams as one.
 
@@ -64,7 +62,6 @@ def _as_typed(value: object) -> str:
 
 
 def need_failed_status(options: Sequence[str], status: str | None) -> None:
-    """Raise `UsageError` if any of these options is given without the status that they need."""
     if options and status != "failed":
         raise UsageError(f"{options[0]} selects among failed calls: add --status failed")
 
@@ -103,7 +100,6 @@ def left_out_text(counts: LeftOutCounts) -> str:
 
 
 def counts_in_words(group: str, counts: FailedCounts | None, named: Sequence[object]) -> list[tuple[str, str | None]]:
-    """Return the lines of `handlers status` about failed calls, each with its style."""
     lines = _kinds_with_advice(group, counts, named)
     if counts is not None and "bytes" in counts:
         kept = f"{'' if counts['exact'] else 'at least '}{size(counts['bytes'])}"
@@ -166,7 +162,6 @@ def confirm_choice(parked: Sequence[ParkedSession], choice: Choice, confirmation
 def resumed_in_words(
     resumed: Sequence[dict[str, Any]], refused: Sequence[dict[str, Any]], left_out: LeftOutCounts
 ) -> list[str]:
-    """Describe what `handlers retry` has done with failed calls."""
     if len(resumed) == 1:
         lines = [f"{_call_in_words(resumed[0])} continues as call {resumed[0]['new_seq']}"]
     elif resumed:

@@ -151,7 +151,6 @@ def _warn_if_remembered(group: str, address: Address, data: Data) -> None:
 def _point_to_failed_calls(
     group: str, done: dict[str, bool], address: Address, data: Data, choice: Choice | None = None
 ) -> None:
-    """An operator who has retried or unpaused an actor in vain may have meant its failed calls."""
     if unchanged := [session for session, is_changed in done.items() if not is_changed]:
         with reporting_interruption("looking for failed calls"):
             failed = run(handler_groups.having_failures(locate(address, data), group, unchanged[:PROBLEMS_SHOWN]))

@@ -29,7 +29,6 @@ NAMES_SHOWN: Final = 3
 _TRACEBACK_PLACES: Final = re.compile(r'^\s*File ".*$|^[\w.]+(?=: |$)', re.MULTILINE)
 
 Lines = list[tuple[str, str | None]]
-"""Each line with its style."""
 
 
 def print_groups(groups: Sequence[GroupStatus], named: Sequence[object], problems: Sequence[HealthProblem] = ()) -> None:

@@ -62,7 +62,6 @@ def named_path(text: str) -> Path:
 
 
 def named_place(text: str) -> str:
-    """Parse an option that names a directory or a URL."""
     if not text:
         raise typer.BadParameter("the path is empty: name a file or a directory")
     return text
@@ -106,7 +105,6 @@ def flag(help: str, *names: str) -> Any:
 
 
 def seconds_option(help: str, *names: str, least: float = 0, most: float = math.inf, whole: bool = False) -> Any:
-    """Return an option whose value is in seconds: a `float`, or an `int` if `whole`."""
     parser = _parser(parse_duration, "seconds", "90, 90s, 5m or 1.5h", least, most, whole)
     return typer.Option(*names, metavar="TIME", help=help, parser=parser)
 
@@ -126,13 +124,11 @@ def time_option(help: str) -> Any:
 
 
 def days_option(help: str, *, least: int, most: int) -> Any:
-    """Return an option whose value is a whole number of days."""
     parser = _parser(lambda text: parse_duration(text) / SECONDS["d"], "days", "90, 90d, 2w or 1y", least, most, True)
     return typer.Option(metavar="TIME", help=help, parser=parser)
 
 
 def bytes_option(help: str, *, least: int, most: int) -> Any:
-    """Return an option whose value is a whole number of bytes."""
     return typer.Option(metavar="SIZE", help=help, parser=_parser(parse_size, "bytes", "256, 4KB or 4KiB", least, most, True))
 
 

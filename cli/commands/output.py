@@ -30,10 +30,7 @@ _UNFINISHED_COUNT: Final = re.compile(r"(\d+) of (?!\1 )")  # As in "3 of 7 acto
 def end_with[Report: Mapping[str, object]](
     report: Report, json: bool, show: str | list[str] | Callable[[Report], None], ok: bool = True
 ) -> NoReturn:
-    """Print the report, then exit with 0 if `ok` is true, and with 1 if not.
-
-    With `json`, print the report as JSON. Without it, `show` is a line, a list of lines, or a function to call with the report.
-    """
+    """Print the report as JSON or with `show` (a line, lines, or a function of the report), and exit with 0 if `ok`, else 1."""
     try:
         if json:
             write_lines(*json_lines(report))
@@ -132,7 +129,6 @@ class ProgressBars:
         self.show_share(self._share)
 
     def show_share(self, share: float) -> None:
-        """Set that bar to a share from 0 to 1."""
         self._share = share
         self.advance(self._doing, int(BAR_STEPS * share), BAR_STEPS, self._step)
 

@@ -50,8 +50,6 @@ _PARTLY_RESUMED: Final = "some calls may be resumed: repeat the command for the 
 
 
 class Resumption(TypedDict):
-    """What the command reports of failed calls."""
-
     kinds: list[FailedKind]
     made_by_actors: int
     resumed: list[dict[str, Any]]
@@ -93,7 +91,6 @@ class RetryCommand(NamedTuple):
         return self._resume([failure], Included(closed=True, refusals=True), asks=new_seq is None)
 
     def resume_selected(self, sessions: Sequence[str], selection: CallOptions, included: Included) -> Resumption:
-        """Resume the selected failed calls of these actors, or of all."""
         class_name, method, error_type, since, until = selection
         query = CallQuery({}, FAILED, method=method, error_type=error_type, since=since, until=until)
         with reporting_interruption("counting the failed calls", "nothing was resumed"):

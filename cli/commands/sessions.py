@@ -266,7 +266,6 @@ def _lines_of(text: bytes) -> list[bytes]:
 
 
 def describe_trim(session: str, first: int) -> str:
-    """Describe which messages were deleted, given that the session now begins at seq `first`."""
     if first == 1:
         return f"{session} begins with message 1: nothing is gone"
     gone = "message 1 is" if first == 2 else f"messages 1 to {first - 1} are"
@@ -306,5 +305,4 @@ def print_json(message: Message, **more: object) -> None:
 
 
 def printable(body: bytes) -> str:
-    """Return the body as one line, with invalid UTF-8 and terminal control characters escaped."""
     return printable_text(body.decode("utf-8", "backslashreplace"))

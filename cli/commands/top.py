@@ -145,10 +145,7 @@ def _graph(values: Sequence[float], width: int, style: str) -> Text:
 
 
 async def watch(system: LocatedSystem, seconds: int | None) -> None:
-    """Show a live view until Ctrl-C.
-
-    If `seconds` is given or there is no terminal, poll for a fixed time and print only the result.
-    """
+    """Show a live view until Ctrl-C. With `seconds` or without a terminal, poll for a fixed time and print only the result."""
     watched = Watch(system, GROUPS_EVERY_S, set_up_in_s=math.inf)
     console = OutputConsole()
     clock = asyncio.get_running_loop().time

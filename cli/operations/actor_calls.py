@@ -86,7 +86,6 @@ async def result(system: LocatedSystem, class_name: str, actor_id: str, seq: int
 
 
 async def progress(system: LocatedSystem, class_name: str, actor_id: str, seq: int) -> dict[str, Any]:
-    """Report where a stored call is."""
     session, seq = session_of(class_name, actor_id), check_count("SEQ", seq, 1, SEQ_MAX)
     async with client_of(system) as client:
         found = await progress_of(parts_of(client), _group_of(await _catalogue(client), class_name), session, seq)
@@ -96,7 +95,6 @@ async def progress(system: LocatedSystem, class_name: str, actor_id: str, seq: i
 async def state(
     system: LocatedSystem, name: str, actor_id: str | None, group: str | None, *, shortens: bool = False
 ) -> dict[str, Any]:
-    """Report the committed state of an actor, or of the session `name` if `actor_id` is None, and any `wait` of its call."""
     session = check_session(name) if actor_id is None else session_of(name, actor_id)
     async with client_of(system) as client:
         if group is not None:
@@ -166,7 +164,6 @@ async def _states(access: PartitionAccess, groups: list[str], session: str) -> l
 async def timeline(
     system: LocatedSystem, class_name: str, actor_id: str, before: int | None, limit: int, *, shortens: bool = False
 ) -> Timeline:
-    """Return an actor's last `limit` calls before the seq `before`, and its schedules."""
     session = session_of(class_name, actor_id)
     async with client_of(system) as client:
         group = _group_of(await _catalogue(client), class_name)
@@ -176,7 +173,6 @@ async def timeline(
 
 
 async def calls(system: LocatedSystem, only: str | None, query: CallQuery, limit: int) -> dict[str, Any]:
-    """Report up to `limit` of the calls that the query selects in all classes, or in the one that is named."""
     async with client_of(system) as client:
         catalogue = await _catalogue(client)
         groups = {name: _group_of(catalogue, name) for name in (catalogue.names if only is None else [only])}

@@ -30,7 +30,6 @@ async def examine(address: str | None, data: Path | None) -> list[Finding]:
 
 
 async def examine_machine(data: Path) -> list[Finding]:
-    """Check that this machine could run a system on the given data directory."""
     if problem := platform_problem():
         found, _, advice = problem.partition(": ")
         return [Finding("platform", "here", found, advice)]

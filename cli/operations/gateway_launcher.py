@@ -187,10 +187,7 @@ def _is_given(value: object) -> bool:
 
 
 def replace_gateway_actor(run: RunFile, options: GatewayOptions | None) -> str:
-    """Replace this machine's gateway and return the new URL.
-
-    If `options` is None, only stop the old gateway. Raises `LaunchError`.
-    """
+    """Return the URL of this machine's new gateway. Without `options`, only stop the old one. Raises `LaunchError`."""
     from trilogue.cluster.machines import living_nodes
     from trilogue.cluster.on_ray.head import head_environment, join
     from trilogue.cluster.ray_support.node_tasks import wait_until_installed

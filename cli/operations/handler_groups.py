@@ -100,7 +100,6 @@ async def order(system: LocatedSystem, group: str, sessions: Sequence[str], what
 
 
 async def stop_calls(system: LocatedSystem, group: str, sessions: Sequence[str]) -> dict[str, bool]:
-    """Stop the call that holds up each of `sessions`, and return {session: whether it had one}."""
     async with client_of(system) as client:
         await groups_named(client, group)
         return {session: await operator_commands.stop_call(client, group, session) for session in dict.fromkeys(sessions)}
@@ -230,7 +229,6 @@ async def discard(system: LocatedSystem, group: str, failures: Sequence[OpenFail
 
 
 async def parked_sessions(system: LocatedSystem, group: str) -> list[ParkedSession]:
-    """Return the sessions that are parked until an operator acts."""
     async with client_of(system) as client:
         await groups_named(client, group)
         found = await group_status.status(client, group)

@@ -102,12 +102,10 @@ async def send_batch(
 
 
 def advice_for_batch(system: LocatedSystem, session: str, key: str | None) -> str:
-    """Return advice for a batch that may or may not have been stored."""
     return "the command is safe to repeat" if key is not None else advice_without_ack(system, session, None)
 
 
 def advice_without_ack(system: LocatedSystem, session: str, outbox: Path | None) -> str:
-    """Return advice for a message that may or may not have been stored."""
     data = ("--data", system.run.data) if system.run is not None else ("--address", system.addresses[0])
     if outbox is not None:
         command = shell_command_line("send", *data, "--outbox", outbox)
@@ -241,11 +239,7 @@ class PatternTail:
     async def run(
         self, system: LocatedSystem, pattern: str, cursor: str | None, limit: int | None, *, follow: bool, since: Since | None
     ) -> None:
-        """Read up to `limit` messages.
-
-        Skip the messages up to `cursor`, and those stored before the time `since`. If neither is given, read the newest
-        messages.
-        """
+        """Read up to `limit` messages after `cursor` and from the time `since` on, or the newest ones if neither is given."""
         patterns = check_patterns(pattern)
         # A session literally named "a[1]" may be created later, and the glob "a[1]" would not match it. So also match the
         # pattern's text as a literal name.

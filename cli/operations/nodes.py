@@ -18,8 +18,6 @@ from trilogue.cluster.terminal import Progress
 
 
 class MachineStatus(TypedDict):
-    """One machine in `trilogue nodes --json`."""
-
     machine: str
     state: str
     actors: list[str]

@@ -28,8 +28,6 @@ NONE: Final = "none"
 
 
 class RememberedApp(NamedTuple):
-    """An app's MODULE:APP, the directory in which that module is imported, its number of workers, and its name."""
-
     target: str
     directory: str
     workers: int  # 0 if `--workers` was omitted
@@ -147,7 +145,6 @@ def start_apps(run: RunFile, request: AppRequest, progress: Progress, *, was_run
 
 
 def remembered_as(data: Path | None, group: str) -> RememberedApp | None:
-    """Return the remembered app of a group, as far as this machine can tell."""
     with contextlib.suppress(DirectoryUnusable):
         return next((app for app in (_read(data) if data is not None else ()) if app.group == group), None)
     return None

@@ -31,7 +31,6 @@ def write_limited_token(address: str | None, data: Path | None, rights: Rights, 
 
 
 def _holds_any(path: Path, tokens: str) -> bool:
-    """Return true if the file contains any of `tokens`, in any encoding."""
     try:
         return bool({*Trust(read_token(path)).tokens()} & {*Trust(tokens).tokens()})
     except NotAuthorized:
@@ -39,10 +38,7 @@ def _holds_any(path: Path, tokens: str) -> bool:
 
 
 async def rotate_token(system: LocatedSystem, is_new: bool) -> bool:
-    """Add a second token, or retire the older one. Return False if there was none to retire.
-
-    Raises the errors of `request_supervisor`.
-    """
+    """Add a second token, or retire the older one. Return False if there was none. Raises as `request_supervisor` does."""
     await check_system_responds(system)
     found = await gather_running(system)
     before = record_in(found)

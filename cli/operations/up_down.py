@@ -72,8 +72,6 @@ from trilogue.cluster.terminal import Progress, run, shell_command_line, warn
 
 
 class UpResult(NamedTuple):
-    """The result of `up`: the running system, and whether it was already running."""
-
     run: RunFile
     was_running: bool
     overshadowed: str  # the data directory of another running system of `up`, or ""

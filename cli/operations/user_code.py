@@ -81,7 +81,6 @@ def import_module_of(target: str, form: str) -> ModuleType:
 
 
 def describe_failure(error: BaseException) -> str:
-    """Return the error as one line, after its `place_of`."""
     text = one_line(error) if str(error) else ""
     place = place_of(error)
     if isinstance(error, SyntaxError) and error.filename and os.path.isfile(error.filename):
@@ -114,7 +113,6 @@ def _prints(handler: logging.Handler, record: logging.LogRecord) -> bool:
 
 
 def print_traceback(error: BaseException) -> None:
-    """Print the error's traceback on standard error, without the frames of the import system."""
     report = traceback.TracebackException.from_exception(error)
     machinery = ("<frozen importlib", importlib.__file__, __file__)
     report.stack[:] = [frame for frame in report.stack[1:] if not frame.filename.startswith(machinery)]

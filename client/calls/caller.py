@@ -63,13 +63,11 @@ from trilogue.commits.calls.outcomes import LARGE
 DEFAULT_SENDER: Final = "caller"
 REMIND_S: Final = 5.0
 SWEEP_GAP_S: Final = 0.02
-"""The minimum interval between two scans for calls that have timed out."""
 BURST_TIMEOUTS_MIN: Final = 256
 BURST_PAUSE_FACTOR: Final = 3
 BURST_PAUSE_S_MAX: Final = 5.0
 """A burst postpones timeouts by `BURST_PAUSE_FACTOR` times as long as the last burst has taken, up to this duration."""
 AWAIT_CALLS_MAX: Final = 2_000
-"""The maximum number of calls in one AWAIT message."""
 QUERY_MS_MAX: Final = 86_400_000
 ADVICE: Final = "is a worker running, or is the actor blocked? See `trilogue handlers status`"
 
@@ -248,10 +246,7 @@ class Caller:
         return ack
 
     async def outcome(self, group: str, session: str, seq: int, timeout_s: float | None, method: str = "") -> bytes:
-        """Wait for the outcome of the call that is stored as message `seq`, and return it. Also raises `NoResult`.
-
-        `method` only names the span.
-        """
+        """Wait for the outcome of the call stored as message `seq`. Also raises `NoResult`. `method` only names the span."""
         work = self.untraced_outcome(group, session, seq, timeout_s, is_for_user=True)
         if (spans := tracer.spans) is not None:
             work = spans.until(spans.begin_result(session, method, seq), work)
@@ -436,7 +431,6 @@ class Caller:
                     flow.pacer.got_result(wait.round, has_waiting=flow.waiting)
 
     def stalled(self, session: str, seq: int, stall: tuple[str, str, str, bool] | None) -> None:
-        """Note that a call has got or lost a stall, which ends its waits a little later, and tell the watchers."""
         found = None if stall is None else Stall(*stall)
         due_s = math.inf if found and found.may_end else self.loop.time() + self._links.limits.stall_patience_ms / 1000
         for wait in self._expected.get((session, seq), ()):
@@ -566,7 +560,6 @@ class Caller:
         return wait
 
     def _declare(self, group: str, session: str) -> None:
-        """Listen for the results of this actor's class."""
         if self._groups.get(name := session.partition("/")[0]) != group:
             if self._early is not None and name in self._groups:  # A call that is on its way may now count for that group.
                 self._early.clear()

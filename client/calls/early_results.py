@@ -42,7 +42,6 @@ class EarlyResults:
         return outcome
 
     def clear(self) -> None:
-        """Drop all results, which makes every `Listening` void."""
         self.generation += 1
         self._outcomes.clear()
         self._size_bytes = 0

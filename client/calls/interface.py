@@ -18,7 +18,6 @@ if TYPE_CHECKING:
     from trilogue.values.methods.typed_value import TypedValue
 
 INTERFACE: Final = "__trilogue_actor__"
-"""The class attribute that holds an actor class's `ActorInterface`."""
 _CODECS: Final = ("values", "result", "_counts")
 _Kind = inspect.Parameter
 
@@ -47,10 +46,7 @@ class MethodInterface:
         self._positional = [one.name for one in parameters if one.kind is _Kind.POSITIONAL_OR_KEYWORD]
 
     def __getstate__(self) -> dict[str, Any]:
-        """Resolve the type hints before pickling.
-
-        A function that is pickled by value loses the global names that appear only in its hints.
-        """
+        """Resolve the hints first: a function that is pickled by value loses the global names that appear only in its hints."""
         state = {name: value for name, value in vars(self).items() if name not in _CODECS}
         return {**state, "hints": self.hints}
 
@@ -60,10 +56,7 @@ class MethodInterface:
 
     @cached_property
     def hints(self) -> dict[str, Any]:
-        """The type hints of the parameters and of "return".
-
-        They are resolved on first use, so they may name classes that are defined later.
-        """
+        """The hints of the parameters and of "return". They are resolved on first use, so they may name later classes."""
         try:
             return method_hints(self.cls, self.function, (*self.signature.parameters, "return"))
         except UNRESOLVED as error:
@@ -157,10 +150,7 @@ class MethodInterface:
                     raise InvalidArguments(f"{self.label}: {error}") from None
 
     def has_equal_arguments(self, first: CallMessage, second: CallMessage) -> bool:
-        """Return whether two calls pass equal values to this method, whatever their encodings.
-
-        An omitted argument counts as its default value.
-        """
+        """Compare the values of two calls, whatever their encodings. An omitted argument counts as its default."""
         from trilogue.values.comparing.equality import are_equal
 
         defaults = {name: one.default for name, one in self.signature.parameters.items()}
@@ -194,8 +184,6 @@ class MethodInterface:
 
 
 class ActorInterface:
-    """An actor class: its `name` in sessions and routes, the `group` of its app, and its public methods."""
-
     def __init__(self, cls: type, name: str, group: str, methods: Mapping[str, MethodInterface]) -> None:
         self.cls = cls
         self.name = name

@@ -54,8 +54,6 @@ class HandleRequests(Protocol):
 
 
 class HandleOwner(Protocol):
-    """The running handler that has the handles."""
-
     def _handle_requests(self, verb: str) -> HandleRequests:
         """Return the current event's requests. Raises `UsageError` where the verb cannot be used."""
 
@@ -129,8 +127,6 @@ class ChildHandle[R = Any]:
 
 
 class OneWaySender(HandleOwner, Protocol):
-    """The running handler that makes the calls."""
-
     def _send_call(
         self, session: str, kind: int, method: str, arguments: Arguments, detail: Any, is_one_way: bool
     ) -> tuple[object, Arguments]:

@@ -128,7 +128,6 @@ class Originals:
         return original if abs(wall_us() - original.kept_us) < self._kept_us else None
 
     def keep(self, original: OriginalCall) -> None:
-        """Keep an acked call that a caller has given up on."""
         assert original.ack is not None
         place = original.ack.session, original.ack.seq
         original.kept_us = wall_us()

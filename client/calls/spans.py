@@ -68,10 +68,7 @@ class Spans:
     # ------------------------------------------------------------------ the sender's side
 
     def begin_send(self, operation: str, session: str, content: Content, bytes_max: int) -> tuple[Span, Content]:
-        """Start the span of an outgoing message.
-
-        Return the span, and the message with the span's headers. The caller must end the span.
-        """
+        """Return the span of an outgoing message, which the caller must end, and the message with the span's headers."""
         span = self._start(operation, "send", session, "", _parent_of(content))
         return span, self.with_trace(span, content, bytes_max)
 
@@ -171,7 +168,6 @@ class Spans:
         return self._start_process(handler, group, session, call, headers)
 
     def step(self, name: str) -> AbstractContextManager[None]:
-        """Return a context manager for the span of one execution of a step."""
         return _current(self._tracer.start_span("step", attributes={"trilogue.step": name}))
 
     # ------------------------------------------------------------------ outcomes
@@ -263,7 +259,6 @@ def _ending_with(future: Any, span: Span) -> Iterator[None]:
 
 @contextmanager
 def _current(span: Span) -> Iterator[None]:
-    """Make the span current in the block, record the block's exception, and end the span."""
     with trace.use_span(span, end_on_exit=True, record_exception=False, set_status_on_exception=False):
         try:
             yield

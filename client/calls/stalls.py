@@ -32,6 +32,5 @@ class StallWatchers:
             self._by_call[call] = watchers
 
     def tell(self, call: tuple[str, int], stall: Stall | None) -> None:
-        """Pass on a call's stall, or None if it has ended."""
         for watcher in self._by_call.get(call, ()):
             watcher(call, stall)

@@ -113,14 +113,12 @@ class Expressions:
             self.discarded.append((entry.text.format(entry.label), sys.exception()))
 
     def excuse(self) -> None:
-        """Note a failure, a timeout or a stop."""
         self.open.clear()
 
     def task_began(self, task: object) -> None:
         self.ticks = self._born[id(task)] = self.ticks + 1
 
     def task_cancelled(self, task: object) -> None:
-        """Note the cancellation of a task other than the handler's own."""
         self.ticks = self._cancelled[id(task)] = self.ticks + 1
         self._excused_ticks = max(self._excused_ticks, self._born.get(id(task), 0))
 

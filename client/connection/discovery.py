@@ -113,7 +113,6 @@ class OwnSystem(NamedTuple):
 
 
 _known: dict[str, DiscoveredSystem] = {}
-"""The systems that this process has found or launched, by namespace."""
 test_systems: list[DiscoveredSystem] = []
 """The open systems of `trilogue.testing`. The latest one is used instead of discovery, so tests cannot reach a real system."""
 own_systems: list[OwnSystem] = []

@@ -52,10 +52,7 @@ _pack_any_text = msgpack.Packer(unicode_errors="surrogatepass").pack
 
 
 class ReplyTarget(NamedTuple):
-    """The method that receives a one-way call's result or error.
-
-    `parameter` is the name of the parameter that gets the value, or "" if the method has no parameter.
-    """
+    """The method that receives a one-way call's result or error, in its `parameter`, which is "" if it has none."""
 
     session: str
     method: str
@@ -112,7 +109,6 @@ def pack_call(kind: int, method: str, arguments: Arguments, is_json: bool = Fals
 
 
 def unpack_call(body: bytes) -> CallMessage | None:
-    """Decode a message body, or return None if it is not a call."""
     try:
         items = msgpack.unpackb(body)
     except ValueError, TypeError, msgpack.UnpackException:
@@ -144,7 +140,6 @@ def pack_comparison(first: bytes, second: bytes) -> bytes:
 
 
 def unpack_comparison(body: bytes) -> tuple[CallMessage, CallMessage] | None:
-    """Return the two calls of a comparison, or None if the body is not a comparison."""
     with contextlib.suppress(ValueError, TypeError, msgpack.UnpackException):
         kind, *bodies = msgpack.unpackb(body)
         first, second = map(unpack_call, bodies)
@@ -173,7 +168,6 @@ def session_of(class_name: str, actor_id: object) -> str:
 
 
 def check_name(what: str, name: object) -> str:
-    """Return the name of a call, a step, a wait or a timer, or raise `UsageError`."""
     if not isinstance(name, str) or not 0 < len(name) <= 255:
         raise UsageError(f"{name!r} is not a valid {what} name: pass a string of 1 to 255 characters")
     return name if type(name) is str else plain_text(name)

@@ -76,7 +76,6 @@ class FailedChild(NamedTuple):
 
 
 def unpack_continuation(packed: object) -> Continuation | None:
-    """Decode `Continuation.packed`, or return None for anything else."""
     with suppress(ValueError, TypeError, msgpack.UnpackException):
         found = Continuation(*msgpack.unpackb(packed)[: len(Continuation._fields)])
         if [*map(type, found)] == [int, str, int, str, bool, int, int, bool, int]:
@@ -85,7 +84,6 @@ def unpack_continuation(packed: object) -> Continuation | None:
 
 
 def continuation_of(event: StoredEvent) -> Continuation | None:
-    """Return what a stored message continues, or None if it is no continuation."""
     if not event.seq or CONTINUED_MARK not in event.body or is_restricted(event.sender_id, event.headers):
         return None
     call = unpack_call(event.body)
@@ -137,7 +135,6 @@ def continuable(outcome: bytes, packed: bytes, *, is_lost: bool = False) -> byte
 
 
 def continuation_in(outcome: bytes) -> bytes | None:
-    """Return what `continuable` has added to an outcome, or None."""
     match _further_items(outcome):
         case [bytes(packed), *_]:
             return packed

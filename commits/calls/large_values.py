@@ -39,8 +39,6 @@ _HEAD_BYTES_MAX: Final = 1 << 10
 
 
 class ValueRef(NamedTuple):
-    """Identifies a large value among those of one actor."""
-
     digest: bytes
     size_bytes: int
 
@@ -111,7 +109,6 @@ def detach_call(call: CallMessage) -> tuple[bytes, LargeValue]:
 
 
 def ref_of_call(call: CallMessage) -> ValueRef | None:
-    """Return the reference that stands for the call's arguments, or None if the call has them itself."""
     packed = call.arguments.get(LARGE_ARGUMENTS)
     if type(packed) is bytes and len(packed) >= REF_BYTES and packed[REF_BYTES:] in (b"", REF_PADDING):
         return unpack_ref(packed[:REF_BYTES])
@@ -143,7 +140,6 @@ def refs_of_outcomes_in(data: bytes) -> list[ValueRef]:
 
 
 def ref_of_outcome(outcome: bytes) -> ValueRef | None:
-    """Return the reference that stands for the outcome, or None if the outcome is whole."""
     return unpack_ref(outcome[-REF_BYTES:]) if outcome[:2] == LARGE else None
 
 

@@ -121,7 +121,6 @@ def is_unsent(error: BaseException) -> bool:
 
 
 def failure_behind(error: BaseException) -> Failure | None:
-    """Return the failure from which `error_of_failure` has built this error, or None for any other error."""
     failure = getattr(error, "_failure", None) if isinstance(error, CallFailed) else None
     return failure if isinstance(failure, Failure) else None
 
@@ -184,7 +183,6 @@ def is_error(outcome: bytes) -> bool:
 
 
 def failure_in(outcome: bytes) -> Failure | None:
-    """Return the failure that an outcome describes, or None if the call has returned a value."""
     if not is_error(outcome):
         return None
     return Failure(*msgpack.unpackb(outcome[1:])[: len(Failure._fields)])

@@ -63,7 +63,6 @@ def readable(packed: State, *, shortens: bool = False, names_members: bool = Fal
 
 
 def may_shorten(packed: bytes) -> bool:
-    """Return whether an encoded value may contain an array or a table."""
     mark = pack_exact(split(packed)[1]) if packed[:1] in MARKED_STARTS else b""
     return pack_exact(ARRAY) in mark or pack_exact(TABLE) in mark
 
@@ -109,7 +108,6 @@ def call_json(body: bytes) -> str | None:
 
 
 def continuation_in(message: Message) -> Continuation | None:
-    """Return what a message continues, or None if it is no continuation."""
     return continuation_of(StoredEvent(message.seq, message.sender_id, message.body, getattr(message, "packed_headers", b"")))
 
 
@@ -143,7 +141,6 @@ def schedule_text(call: CallMessage) -> str:
 
 
 def duration_text(seconds: float) -> str:
-    """Return a duration exactly, in the largest unit that divides it."""
     for unit, unit_s in (("day", 86_400), ("hour", 3_600), ("minute", 60)):
         if seconds and not seconds % unit_s:
             return counted(int(seconds // unit_s), unit)

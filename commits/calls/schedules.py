@@ -39,11 +39,9 @@ _CRON_NICKNAMES: Final = {  # The nicknames of crontab(5), which cronsim lacks.
 }
 
 type Duration = float | timedelta
-"""A number of seconds, or a `timedelta`."""
 
 
 def mistake_in(cron: str) -> str | None:
-    """Return why an expression is invalid, or None if it is valid."""
     from cronsim import CronSimError
 
     try:
@@ -152,7 +150,6 @@ class Schedule(NamedTuple):
 
     @property
     def detail(self) -> list[Any]:
-        """The stored form, for a call's `detail`."""
         return [*self] if self.catches_up else [*self[:TIMES_FIELDS]]
 
     @property
@@ -218,10 +215,7 @@ def new_schedule(
 
 
 def schedule_of(detail: Any) -> Schedule:
-    """Decode a stored schedule.
-
-    Raises `UsageError` if it is invalid, since anyone who may write to the session can store one.
-    """
+    """Raises `UsageError` for an invalid schedule, since anyone who may write to the session can store one."""
     if type(detail) is not list or [*map(type, detail[: len(_TYPES)])] not in (_TYPES, _TYPES[:TIMES_FIELDS]):
         raise UsageError("the schedule has an unknown shape")
     schedule = Schedule(*detail[: len(_TYPES)])

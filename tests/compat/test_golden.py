@@ -48,7 +48,7 @@ from local_system.system import COMMAND_TIMEOUT_S
 from local_system.waiting import eventually
 from trilogue.actors.net.tokens import token_with_patterns
 from trilogue.actors.protocol.format.body_forms import BodyForm
-from trilogue.actors.protocol.provenance import form_of_message, json_values
+from trilogue.actors.protocol.provenance import form_of_message, values_of
 from trilogue.cli.operations.verifying import verify_directory
 from trilogue.client import (
     CallFailed,
@@ -1055,7 +1055,7 @@ def test_an_export_with_grants_moves_to_a_new_system(release):
 def test_an_imported_text_that_looks_like_json_stays_text(opened):
     [message] = opened.client.history("imported-text")
     assert (message.sender, message.body) == ("ann", b'{"quoted": 1}')
-    assert json_values(message.body.decode(), message.sender_id) is None
+    assert values_of(message.body.decode(), form_of_message(message)) is None
 
 
 @stored("changes_cursor")

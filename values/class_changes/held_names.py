@@ -34,7 +34,6 @@ Held = list[Any]
 
 @lru_cache(CLASSES_CACHED_MAX)
 def declares_names(hint: Hint) -> bool:
-    """Whether the hint declares an enum or a named tuple at any depth."""
     classes = (cls for one in hints_within(hint, enters_records=True) for cls in one.by_class)
     return any(issubclass(cls, Enum) or is_named_tuple(cls) for cls in classes)
 

@@ -26,7 +26,6 @@ _NO_VALIDATORS: Final = crc32(b"[]")
 _UNNAMED: Final = "*"
 """Stands for the validators behind a stamp."""
 type Fields = tuple[dict[str, Any], dict[Any, Mark]]
-"""The data and the marks of an instance's fields."""
 
 
 def unseen_upgrades(record: RecordSchema, detail: dict[str, Any]) -> list[str]:
@@ -49,7 +48,6 @@ def _seen(detail: dict[str, Any]) -> list[str]:
 
 
 def has_stamp(mark: Any) -> bool:
-    """Whether a stored value contains a model that its "before" validators have seen."""
     if mark is None:
         return False
     _, detail, marks = mark
@@ -171,7 +169,6 @@ class ClassMigration:
 
 
 def fields_from(migrate: Callable[[Any], Any], given: dict[str, Any]) -> dict[str, Any]:
-    """Return the result of a migration, which may also change its argument in place."""
     try:
         fields = migrate(given)
     except BadValue:
@@ -215,7 +212,6 @@ def copy_of_data(data: Any) -> Any:
 
 
 def _has_library_value(mark: Mark) -> bool:
-    """Whether a value has a part such as an array, which has its type even under a hint."""
     tag, _, marks = mark
     tables = marks if type(marks) is list else [marks]
     parts = (one for table in tables for one in (table or {}).values())

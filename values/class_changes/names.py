@@ -75,7 +75,6 @@ def _spellings(cls: Any, name: Any) -> Any:
 
 
 def spellings_in(stored: Any) -> list[str]:
-    """Return a member's stored name, and then its aliases."""
     return stored if type(stored) is list else [stored]
 
 
@@ -103,7 +102,6 @@ def without_names(packed: bytes) -> bytes:
 
 
 def bare_mark(data: Any, mark: Mark) -> Mark:
-    """Return the mark of this data without its names."""
     _, bare = with_named_parts(data, mark, lambda part, rest, names, path: (part, rest))
     return bare
 
@@ -144,7 +142,6 @@ def _changed(data: Any, mark: Mark, change: Change, path: str) -> tuple[Any, Mar
 
 
 def _changed_table(data: Any, marks: Any, change: Change, path: str) -> tuple[Any, Any]:
-    """Apply `change` to the items of a list, or the fields of an instance."""
     data, kept = data.copy() if type(data) in (list, dict) else data, {}
     for key, mark in (marks or {}).items():
         if type(key) is int and key < 0:  # Such a mark has no data.

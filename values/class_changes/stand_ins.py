@@ -92,7 +92,6 @@ def _fits(cls: Any, shape: ClassShape) -> bool:
 
 
 def _is_bare(cls: Any) -> bool:
-    """Whether a named tuple is no more than a name and a list of fields."""
     return cls.__bases__ == (tuple,) and not (written_hints(cls) or getattr(cls, "_field_defaults", None))
 
 

@@ -222,14 +222,12 @@ class _Collection(ABC):
             return packed  # An item that no longer fits its type fails only the calls that read it.
 
     def _fill_all(self) -> bool:
-        """Complete the backfill of an unused view, and return whether an item has changed."""
         origin, edits, stored = self._base
         if (filled := self._backfilled(stored, BackfillBudget.unlimited())) is not None:
             self._attach(Flushed(origin, [*edits, *filled.edits], filled.stored))
         return filled is not None
 
     def _decoded(self) -> list[Any]:
-        """Return the items that the handler has seen or set."""
         return [*self._values.values()]
 
     @abstractmethod
@@ -347,7 +345,6 @@ DurableCollection = _Collection  # Its own name is private, so that it is no par
 
 
 def split_all(items: Iterable[bytes]) -> tuple[list[Any], dict[int, Mark] | None]:
-    """Return the data of encoded items, and their marks by position."""
     parts = [*map(split, items)]
     return [data for data, _ in parts], {at: mark for at, (_, mark) in enumerate(parts) if mark is not None} or None
 

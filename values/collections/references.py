@@ -53,7 +53,6 @@ State = bytes | SplitState
 
 
 def root_of(state: State) -> bytes:
-    """Return the part of a state that is not in collections."""
     return state.root if isinstance(state, SplitState) else state
 
 
@@ -164,7 +163,6 @@ def unpack_state(state: State) -> tuple[Any, Mark]:
 
 
 def data_of(state: State) -> Any:
-    """Return the data of a state, with its collections as lists and dicts."""
     if isinstance(state, bytes):
         return split(state)[0]
     attach = Attacher(state)

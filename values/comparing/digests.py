@@ -171,7 +171,6 @@ class ContentsReader:
         return UNSTORABLE if adapter is None else self.contents(adapter.dump_python(value, mode="json", warnings=False))
 
     def of_slices(self, length: int, read: Callable[[slice], Any]) -> list[int]:
-        """Return the contents of a long sequence, whose parts `read` gives one at a time."""
         crc = 0
         for start in range(0, length, SLICE_ITEMS):
             crc = crc32(packed(read(slice(start, start + SLICE_ITEMS))), crc)
@@ -289,7 +288,6 @@ def _cut(text: str) -> str:
 
 
 def visible_fields(record: Any) -> dict[str, Any]:
-    """Return the fields of a record that its `repr` shows."""
     cls = type(record)
     declared = getattr(cls, "__dataclass_fields__", None) or getattr(cls, "model_fields", {})
     return {name: one for name, one in (record_fields(record) or {}).items() if getattr(declared.get(name), "repr", True)}

@@ -75,7 +75,6 @@ def _defaults_of(function: FunctionType) -> list[tuple[str, Any]]:
 
 
 def variables_of(function: FunctionType) -> list[tuple[str, Any]]:
-    """Return the names of a function's defaults with their values, and those of its captured variables with their cells."""
     return [*_defaults_of(function), *zip(function.__code__.co_freevars, function.__closure__ or (), strict=True)]
 
 

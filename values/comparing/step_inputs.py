@@ -199,7 +199,6 @@ class InputReader(InputFinder):
         return math.inf if one.is_argument or self.captured_items < self._captured_items_max else SMALL_ITEMS_MAX
 
     def label_of(self, one: StepInput) -> str:
-        """Return the name of an input in a digest, in a reason, and among the exempt ones."""
         if type(one.value) is self.actor_class:
             return "self"
         return one.name if one.is_argument and one.name else one.place

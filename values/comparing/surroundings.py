@@ -34,7 +34,6 @@ class Surroundings:
         return {id(one) for one in self._resources if one is not None and type(one) not in (bool, int)}
 
     def has_variable(self, cell: Any) -> bool:
-        """Return whether a captured variable belongs to a function within which the code is defined."""
         return id(cell) in self._enclosing
 
     def has_object(self, value: Any) -> bool:

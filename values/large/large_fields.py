@@ -59,7 +59,6 @@ class _FieldFinder:
         return unpack_mark(unpack_plain(packed[span.start : span.stop])), entries
 
     def _visit(self, start: int, path: tuple[bytes | int, ...]) -> int:
-        """Note the fields of the value at this offset, and return its end."""
         code, fields_before = self._packed[start], len(self.fields)
         is_map = 0x80 <= code <= 0x8F or code in (0xDE, 0xDF)
         count, at = 0, start

@@ -69,7 +69,6 @@ def load_array(data: Any, detail: Any) -> Any:
 
 
 def has_objects(value: Any) -> bool:
-    """Whether the items of an array are stored as values, and not as bytes."""
     return value.dtype.kind in "OT"
 
 

@@ -280,7 +280,6 @@ class Parameter(TypedValue):
 
     @cached_property
     def has_factories(self) -> bool:
-        """Whether a class in the hint has a field whose default may differ each time."""
         options = (option for one in hints_within(self.hint, enters_records=True) for option in one.options)
         return any(is_record(one.cls) and record_of(one.cls, one.source, True).varying for one in options)
 

@@ -50,7 +50,6 @@ class TypedValue:
 
     @cached_property
     def json_adapter(self) -> pydantic.TypeAdapter[Any]:
-        """The pydantic adapter that defines the values' JSON and its schema."""
         source = json_hint(self.hint.source)
         return (self.hint if source is self.hint.source else Hint(source)).adapter
 

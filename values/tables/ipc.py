@@ -107,7 +107,6 @@ def table_of(columns: list[Any], names: list[str], rows: int) -> pa.Table:
 
 
 def single(column: pa.ChunkedArray) -> pa.Array:
-    """Return a column as one array, without a copy if it has one chunk."""
     if column.num_chunks == 1:
         return column.chunk(0)
     return pa.concat_arrays(column.chunks, pa.system_memory_pool()) if column.num_chunks else pa.nulls(0, column.type)

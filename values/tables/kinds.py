@@ -40,6 +40,5 @@ def library(name: str) -> Any:
 
 
 def refused_column(name: Any, why: str) -> BadValue:
-    """Return the error for a column that would not be restored exactly."""
     column = "the column" if name is None or name == "" else f"the column {name!r:.100}"
     return BadValue(f"{column} cannot be stored: {why}")

@@ -254,7 +254,6 @@ class PandasReader:
 
 
 def _values_of(column: Any) -> Any:
-    """Return the array of a Series or an Index, as numpy's if it has a dtype of numpy."""
     return np.asarray(column) if isinstance(column.dtype, np.dtype) else column.array
 
 

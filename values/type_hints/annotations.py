@@ -342,5 +342,4 @@ def _inherited_variables(cls: type) -> dict[Any, Variables]:
 
 
 def globals_of(module: str) -> dict[str, Any]:
-    """Return the names of a module, or none if it is not loaded."""
     return getattr(sys.modules.get(module), "__dict__", {})

@@ -253,7 +253,6 @@ class Hint:
 
     @cached_property
     def adapter(self) -> pydantic.TypeAdapter[Any]:
-        """The pydantic adapter for the hint, which runs the user's validators."""
         source = for_pydantic(self.source)
         try:
             return pydantic.TypeAdapter(source)
@@ -261,7 +260,6 @@ class Hint:
             return lenient_adapter(source)
 
     def option_for(self, cls: type) -> Option | None:
-        """Return the union member (`Option`) that accepts instances of `cls`, or None if there is none."""
         found = self.by_class.get(cls) or next((one for one in self.by_class.values() if issubclass(cls, one.cls)), None)
         if found is None and not self.is_open:  # A notebook may have defined the declared class again.
             return next((one for one in self.options if _full_name(one.cls) == _full_name(cls) and is_importable(cls)), None)

@@ -154,7 +154,6 @@ class RecordSchema:
 
     @cached_property
     def custom_fields(self) -> list[str]:
-        """The fields whose hints have a custom serializer."""
         hints = self.hints.items()
         return [name for name, hint in hints if any(one.is_custom for one in hints_within(hint, enters_records=False))]
 
@@ -227,10 +226,7 @@ class RecordSchema:
 
 
 class _EnumValues:
-    """Marks a field of a model that has ``use_enum_values``.
-
-    Such a field may hold an enum member's value instead of the member.
-    """
+    """Marks a field of a model with ``use_enum_values``, which may hold a member's value instead of the member."""
 
     @staticmethod
     def __get_pydantic_core_schema__(source: Any, handler: Any) -> Any:

@@ -35,7 +35,6 @@ from trilogue.actors.status import MediumStatus
 IDENTITY: Final = "store.json"
 IOVECS_MAX = 1024  # Linux's IOV_MAX
 KEPT_FILES_MAX: Final = 8
-"""The maximum number of segment files that are kept open for reads of individual records."""
 ZEROED_BYTES: Final = 256 * 1024
 ZEROING_APPEND_BYTES = range(1024, 48 * 1024)
 """Smaller appends rarely reach a new block. For larger ones, writing each block twice costs more than the metadata."""
@@ -108,10 +107,7 @@ class FilesMedium:
         return segments_in(self.directory)
 
     def sync(self, segment: int) -> int:
-        """Sync the file, drop its cached pages and return its size.
-
-        The pages are dropped because a failed sync can leave cached pages that look clean but differ from the disk.
-        """
+        """The cached pages are dropped because a failed sync can leave some that look clean but differ from the disk."""
         path = segment_path(self.directory, segment)
         fd = self._open(path, 0)
         try:

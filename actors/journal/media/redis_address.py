@@ -44,7 +44,6 @@ class RedisAddress(NamedTuple):
 
 
 WITNESS: Final = "witness.json"
-"""The file in a store's directory that records what its Redis server has acknowledged (``redis``)."""
 
 
 class RedisClusterNode(NamedTuple):

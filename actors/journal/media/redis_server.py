@@ -53,10 +53,7 @@ class RedisErrorReply(NamedTuple):
 
 
 def _authority(ca_file: str) -> dict[str, str | None]:
-    """Return redis-py's option for the CA certificate.
-
-    The option is normally the file's path. If `read_pem` had to clean up the file's text, the option is the cleaned text.
-    """
+    """Return the file's path for redis-py, or else its cleaned text if `read_pem` had to clean it up."""
     with contextlib.suppress(OSError):  # An unreadable file is reported later, by the first attempt to connect.
         if ca_file and (pem := read_pem(ca_file)) != Path(ca_file).read_bytes() and b"BEGIN CERTIFICATE" in pem:
             return {"ssl_ca_data": pem.decode("ascii", "ignore")}
@@ -224,10 +221,7 @@ def _line(error: Exception) -> str:
 
 
 class CheckedRedisServer:
-    """The Redis node that holds a store's keys.
-
-    `promise` is the `RedisServerInfo` that the node last reported. `nodes` lists all nodes of its Redis Cluster.
-    """
+    """The node with a store's keys. `promise` is what it last reported, and `nodes` lists all nodes of its cluster."""
 
     def __init__(self, link: RedisConnection, promise: RedisServerInfo, nodes: Sequence[RedisClusterNode]) -> None:
         self.link = link
@@ -279,10 +273,7 @@ class CheckedRedisServer:
 def _locate(
     link: RedisConnection, key: bytes, known: Sequence[RedisClusterNode]
 ) -> tuple[list[RedisClusterNode], tuple[str, int]]:
-    """Return the cluster's nodes, and the address of the node that holds `key`.
-
-    If `known` is not empty, the cluster must contain at least one of those nodes.
-    """
+    """Return the cluster's nodes, which must include one of any `known` ones, and the address of the node with `key`."""
     ranges = _slots(link)
     nodes = [node for _, _, some in ranges for node in some]
     if known and not {node.name for node in known} & {node.name for node in nodes}:

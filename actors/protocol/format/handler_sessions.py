@@ -123,10 +123,7 @@ def described_by(name: str) -> str:
 
 
 def plain_name(session: str) -> str:
-    """Return a form of the session name that can be embedded in other names.
-
-    A long or unprintable name is replaced by its digest.
-    """
+    """Return the name, or its digest if it is long or unprintable, for use inside other names."""
     encoded = session.encode()
     if len(encoded) <= PLAIN_NAME_BYTES_MAX and session.isprintable():
         return session

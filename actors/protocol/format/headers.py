@@ -58,7 +58,6 @@ class HeadedBody:
 
 
 type Content = bytes | HeadedBody
-"""A queued message's content: its body, together with its headers if it has any."""
 
 
 def pack_headers(headers: Headers | None) -> bytes:

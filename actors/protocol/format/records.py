@@ -206,10 +206,7 @@ class Properties(NamedTuple):
     revision: int = 0  # incremented by each edit and by each change of the other fields
 
     def exists_at(self, last_seq: int) -> bool:
-        """Return whether the session exists, given its last seq.
-
-        It exists if it was created or got a message since its last deletion.
-        """
+        """Return whether a session with this last seq was created, or got a message, since its last deletion."""
         return bool(self.content_type) or last_seq > self.after
 
     @property

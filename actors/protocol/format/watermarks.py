@@ -20,10 +20,7 @@ type Rules = tuple[ExpiryRule, ...]
 
 
 class Watermarks(NamedTuple):
-    """How far retention has advanced in a partition.
-
-    `floor` is the highest FLOOR watermark. `expiries` has each distinct list of EXPIRY rules, with their highest watermarks.
-    """
+    """`floor` is the highest FLOOR watermark. `expiries` has each distinct list of EXPIRY rules, with its highest ones."""
 
     floor: int = 0
     expiries: tuple[Rules, ...] = ()

@@ -55,10 +55,7 @@ class RegisterCompareAndSet(NamedTuple):
 
 
 class Restore(NamedTuple):
-    """Write `data` as `version` after a quorum rescue.
-
-    If the key already has another value, the outcome is `VersionConflict`.
-    """
+    """Write `data` as `version` after a rescue. If the key has another value, the outcome is `VersionConflict`."""
 
     version: int
     data: bytes
@@ -153,11 +150,7 @@ class _Carried(NamedTuple):
 
 
 class Proposal:
-    """One register operation.
-
-    If `pinned` is not 0, the operation runs only under the voter set with that number. Only operations on `VOTER_SET_KEY` are
-    pinned.
-    """
+    """One operation. One on `VOTER_SET_KEY` may be `pinned`, and then runs only under the voter set with that number."""
 
     def __init__(
         self, key: str, operation: Operation, voter_sets: KnownVoterSets, ballots: Ballots, pinned: int = 0, born: int = 0
@@ -281,10 +274,7 @@ class Proposal:
         return VersionConflict(version, data, self._tried)
 
     def _propose(self, old: Value, new: Value, then: Outcome | None, in_force: bool) -> list[Effect]:
-        """Propose `new`, and finish with the outcome `then` once it is accepted.
-
-        If `then` is None, continue under the next voter set instead of finishing.
-        """
+        """Propose `new`. Once it is accepted, finish with `then`, or continue under the next voter set if that is None."""
         self._value = new
         self._then = then
         if new == old and in_force:

@@ -49,11 +49,7 @@ class Ballot(NamedTuple):
 
 
 class Value(NamedTuple):
-    """A key's value.
-
-    Version 0 means that the key is absent. If `moved` is true, the value is final under this voter set, and the next voter set
-    inherits it.
-    """
+    """Version 0 means that the key is absent. A `moved` value is final under this voter set, and the next one inherits it."""
 
     version: int
     data: bytes

@@ -16,7 +16,6 @@ from collections.abc import Mapping
 from typing import Final, NamedTuple
 
 HOLD_MS_MAX: Final = 2_000
-"""The longest lease that a writer grants."""
 
 
 class HoldEnd(NamedTuple):

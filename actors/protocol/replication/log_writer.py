@@ -445,10 +445,7 @@ class LogWriter:
         return self.move.next_replicas(members, self.whole)
 
     def _failed(self) -> set[str]:
-        """Return the stores that the next ensemble must not have.
-
-        Those are the lost and the damaged ones. Silent and full ones are among them if `min_copies` allows it.
-        """
+        """Return the stores that must leave: the lost and damaged ones, and silent and full ones if `min_copies` allows it."""
         keys = [member.key for member in self.members]
         options = self._options
         failed = {member.key for member in self.members if self._is_gone(member)} | self._bad.keys()

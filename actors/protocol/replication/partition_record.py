@@ -18,7 +18,6 @@ from trilogue.actors.protocol.layout import Layouts, generation_of
 VACANT: Final = "nobody-"
 """Prefix of the store id of a vacancy: a placeholder `Replica` that a real store must replace."""
 type Identity = tuple[str, int]
-"""A store's UUID and incarnation."""
 
 
 class Replica(NamedTuple):

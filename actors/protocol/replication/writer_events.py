@@ -150,10 +150,7 @@ class SendJoinEffect(NamedTuple):
 
 
 class WriteRecordEffect(NamedTuple):
-    """Write `record` to the register if the stored version is `version`.
-
-    The response is `RecordWriteResultEvent`. The write never times out.
-    """
+    """Write `record` if the stored version is `version`. The write never times out, and ends with `RecordWriteResultEvent`."""
 
     version: int
     record: PartitionRecord

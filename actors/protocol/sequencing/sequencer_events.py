@@ -66,10 +66,7 @@ class StoredSessionState(NamedTuple):
 
 
 class LookupResultEvent(NamedTuple):
-    """A store's response to a `LookupEffect`.
-
-    `told` has one state for each query in `asked`, or only for the first few queries. It is None if no store responded.
-    """
+    """`told` has one state for each query in `asked`, or only for the first few queries. It is None if no store responded."""
 
     asked: list[SessionStateQuery]
     told: list[StoredSessionState] | None

@@ -30,10 +30,7 @@ _ALL_BITS: Final = (1 << 64) - 1
 
 
 class UncachedNames:
-    """One writer's Bloom filter of session names.
-
-    It asks for the next page of inherited names each time lookups have found `new_per_page` new sessions.
-    """
+    """Asks for the next page of inherited names each time lookups have found `new_per_page` new sessions."""
 
     def __init__(self, new_per_page: int) -> None:
         self._new_per_page = new_per_page
@@ -58,10 +55,7 @@ class UncachedNames:
             self._words[at % FILTER_WORDS] |= bits
 
     def page_due(self, new_sessions: int) -> str | None:
-        """Count new sessions that a lookup has found.
-
-        If a page of inherited names must be read now, return the name at which that page starts.
-        """
+        """Count new sessions that a lookup has found. If a page of inherited names is due, return its first name."""
         self._new += new_sessions
         if self._next_start is None or self._is_reading or self._new < self._new_per_page:
             return None

@@ -57,10 +57,7 @@ UNFENCED = Fence(0, "", "")
 
 
 class FrameChain:
-    """A chain of consecutive frames. `prev_crc` is the CRC of the frame before the first.
-
-    `crcs` and `epochs` have an item for each frame or span.
-    """
+    """Consecutive frames after the one with `prev_crc`. `crcs` and `epochs` have an item for each frame or span."""
 
     __slots__ = ("crcs", "epochs", "first", "prev_crc", "table")
 
@@ -163,10 +160,7 @@ class PartitionState:
         return max(self.fence.epoch, self.last_epoch)
 
     def crc_before(self, index: int) -> int | None:
-        """Return the `prev_crc` required of a frame at `index`, which must be within the chain or directly after it.
-
-        Return None inside a span.
-        """
+        """Return the `prev_crc` required at `index`, which must be in the chain or directly after it, or None inside a span."""
         return self.chain.crc_at(index - 1)
 
     def _piece_with(self, index: int) -> FrameChain | None:

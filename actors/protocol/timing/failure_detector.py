@@ -26,10 +26,7 @@ _WEIGHT: Final = 0.125
 
 
 class AwakeTime:
-    """Measures how long this process has been running, not counting stalls.
-
-    It expects an update every `look_ms`, and counts at most 2 * `look_ms` between two updates.
-    """
+    """The process's running time without stalls. It expects an update every `look_ms`, and counts at most twice that each."""
 
     __slots__ = ("_gap_ms_max", "_now_ms", "_rest_ms", "ms")
 

@@ -263,7 +263,6 @@ class ProbedPartition(_PartitionWorker):
 
     @property
     def waits_for_handlers(self) -> bool:
-        """Whether the dispatcher's remaining work is only waiting for running handlers."""
         dispatcher = self._dispatcher
         if (
             self._has_ended

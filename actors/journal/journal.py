@@ -358,7 +358,6 @@ class Journal:
             yield from summarise(self._medium, segment, self.identity)
 
     def compaction(self, segment: int, left_of: LeftOf, is_held: IsHeld, as_span: AsSpan = lambda *_: None) -> Compaction:
-        """Start compacting a closed segment (see ``compaction``)."""
         release_offsets = self._release_offsets.get(segment, {})
         return Compaction(self._medium, segment, self.identity, left_of, is_held, as_span, release_offsets)
 

@@ -246,7 +246,6 @@ class FrameReader:
     # ------------------------------------------------------------------ turns and back-pressure
 
     def _end_turn(self) -> None:
-        """Leave the remaining wire frames for the next loop iteration (*turns*)."""
         self._is_behind = True
         self._loop.call_soon(self._resume_frames)
 

@@ -161,7 +161,6 @@ def is_handler_id(sender_id: str) -> bool:
 
 
 def is_imported_id(sender_id: str) -> bool:
-    """Return whether only an import can have stored a message under this sender id."""
     return sender_id.endswith(IMPORTED_IDS) and not is_handler_id(sender_id)
 
 

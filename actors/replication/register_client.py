@@ -349,7 +349,6 @@ class RegisterClient:
     # ------------------------------------------------------------------ changing the voter set
 
     async def _move(self, stores: tuple[str, ...], keys: tuple[str, ...]) -> VoterSet:
-        """Change the voter set (*changes*)."""
         await self._learn(self._everyone(), 0)
         present = await self._known()
         await self._move_keys(keys)

@@ -129,7 +129,6 @@ class _Joined:
     asked: list[SessionStateQuery]
 
     def join(self, order: LookupEffect) -> bool:
-        """Add a later lookup, or return False if it cannot be joined (*joining*)."""
         if len(self.asked) + len(order.asked) > JOINED_SESSIONS_MAX:
             return False
         if not {one.session for one in order.asked}.isdisjoint([one.session for one in self.asked]):

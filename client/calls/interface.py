@@ -78,7 +78,6 @@ class MethodInterface:
 
     @property
     def required(self) -> list[str]:
-        """The parameters that have no default, neither in the signature nor in a ``Field(…)``."""
         return [name for name, one in self.values.items() if one.is_required]
 
     @cached_property

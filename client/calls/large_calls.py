@@ -251,7 +251,6 @@ class TransferStep(NamedTuple):
     piece: bytes | memoryview = b""
 
     def pack(self) -> bytes:
-        """Encode the step as the body of a read-only call."""
         packed: bytes = msgpack.packb(self)
         return STEP + packed
 

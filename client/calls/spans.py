@@ -160,7 +160,6 @@ class Spans:
         return stack
 
     def begin_answer(self, handler: _Handler, group: str, session: str, body: bytes) -> Span:
-        """Start the span of a read-only call in its worker."""
         if (call := unpack_call(body)) is None:
             return trace.INVALID_SPAN
         detail = call.detail if type(call.detail) is dict else {}

@@ -258,7 +258,6 @@ class Routes:
         raise max(problems, key=_severity)
 
     def _next_addresses(self, queried: set[str]) -> list[str]:
-        """Return the addresses that this look-up has not queried yet, in *query order*."""
         ranks: dict[str, int] = {}
         stale: list[str] = []
         per_machine = Counter[str]()

@@ -174,7 +174,6 @@ def _changes_of(fields: dict[str, Any]) -> dict[str, Change]:
 
 
 def is_revocation(session: str, body: bytes) -> bool:
-    """Return whether the message only takes grants away."""
     return session.startswith(GRANTS) and body.startswith(_REVOCATION)
 
 

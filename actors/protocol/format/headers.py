@@ -141,7 +141,6 @@ def drops_headers(repeat: bytes, original: bytes | None) -> bool:
 
 
 def with_import_mark(packed: bytes) -> bytes:
-    """Return the same headers with the *import mark*."""
     headers = unpack_headers(packed)
     return _LONG_MAP + len(headers).to_bytes(4) + b"".join(msgpack.packb(text) for pair in headers.items() for text in pair)
 

@@ -162,7 +162,6 @@ class _ReplicaChoice:
         return set(shared[-1:])
 
     def without_surplus(self, replicas: list[Replica], partial: Collection[str]) -> list[Replica]:
-        """Remove the least useful replicas until at most `copies` are left (*surplus*)."""
         left = [*replicas]
 
         def usefulness(member: Replica) -> tuple[bool, bool, int, int, int]:

@@ -85,7 +85,6 @@ class Placement(NamedTuple):
 
     @property
     def is_probe(self) -> bool:
-        """Whether it only asks for its marker."""
         return not self.messages and self.origin is None
 
     @property

@@ -143,7 +143,7 @@ class LiveRoomIndex:
         return changes
 
 
-class Members:
+class RoomMembers:
     """Commits matter only once `is_watched`."""
 
     def __init__(self, partition: OpenPartition, *, is_takeover: bool) -> None:
@@ -274,7 +274,7 @@ class _Watcher(NamedTuple):
 class GrantChanges:
     """The recent changes of one partition's grants sessions. They are noted only after the first request."""
 
-    def __init__(self, partition: OpenPartition, members: Members, *, is_takeover: bool) -> None:
+    def __init__(self, partition: OpenPartition, members: RoomMembers, *, is_takeover: bool) -> None:
         self.is_watched = False
         self._partition = partition
         self._writer = secrets.randbits(62)

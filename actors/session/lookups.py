@@ -38,7 +38,7 @@ from trilogue.actors.protocol.delivery.fan_out import SHORT_PAGE_MESSAGES_MAX
 from trilogue.actors.protocol.errors import ProtocolError, TrilogueError, Unavailable
 from trilogue.actors.protocol.format.headers import compared_headers
 from trilogue.actors.protocol.format.idempotency_keys import UNREAD_HEADERS, KnownKey
-from trilogue.actors.protocol.format.records import ERASED, NO_BODIES, Properties
+from trilogue.actors.protocol.format.records import ERASED, Properties
 from trilogue.actors.protocol.invariants import require
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.sequencing.sequencer_events import LookupEffect, LookupResultEvent, StoredSessionState
@@ -71,7 +71,7 @@ class PageReads:
     async def read(self, query: wire.PageRange) -> wire.HistoryPage:
         """Return the page. Raises `Unavailable` if no store responds."""
         pages: list[wire.HistoryPage] = []
-        if query.limit <= SHORT_PAGE_MESSAGES_MAX and query.size_bytes != NO_BODIES:
+        if query.limit <= SHORT_PAGE_MESSAGES_MAX:
             loop = asyncio.get_running_loop()
             if not self._wanted:
                 loop.call_soon(self._send)

@@ -9,7 +9,7 @@ A log is a sequence of *segments*, numbered from 1. Only the last one grows; the
 - Any thread may read. One thread appends. Closed segments are replaced by the store's reader thread.
 """
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from itertools import pairwise
 from pathlib import Path
@@ -29,11 +29,7 @@ ZEROS = bytes(BLOCK_BYTES)
 
 @dataclass(frozen=True, slots=True)
 class Identity:
-    """A store's identity.
-
-    `incarnation` is raised when the store may have lost acknowledged data. The store is then not a replica of any partition
-    until it rejoins.
-    """
+    """`incarnation` is raised when the store may have lost acknowledged data. It is then no replica until it rejoins."""
 
     store: str
     incarnation: int
@@ -55,8 +51,6 @@ class JournalFull(Exception):
 
 
 class Source(Protocol):
-    """Read access to segments."""
-
     def sync(self, segment: int) -> int:
         """Make subsequent reads bypass stale caches, and return the segment's size in bytes.
 
@@ -100,14 +94,9 @@ class Reserve(Protocol):
 
 
 class Medium(Source, Protocol):
-    """The storage backend of one store's log."""
-
     name: str
-    """The backend's name in user-facing messages."""
     directory: Path
-    """The store's directory, for files that are derived from the log."""
     segment_bytes: int
-    """The target size of a segment, in bytes."""
     capacity: int
     """The space allocated for the last segment, in bytes."""
     next_incarnation: int
@@ -198,5 +187,35 @@ class SegmentReader:
         return None
 
     def damaged(self, offset: int, what: str) -> Corrupt:
-        """Return the `Corrupt` error for damage at `offset`."""
         return self._source.damaged(self.number, offset, what)
+
+
+class MemoryDraft:
+    """A new version of a closed segment, buffered in memory. The `replace` callback stores it atomically."""
+
+    def __init__(self, source: Source, segment: int, replace: Callable[[int, bytearray], None]) -> None:
+        self._source = source
+        self._segment = segment
+        self._replace = replace
+        self._data = bytearray()
+
+    def write(self, data: bytes) -> None:
+        self._data += data
+
+    def finish(self, head: bytes) -> None:
+        self._data[: len(head)] = head
+
+    def sync(self, segment: int) -> int:
+        return len(self._data)
+
+    def read(self, segment: int, offset: int, size: int, *, cached: bool = True) -> bytes:
+        return bytes(self._data[offset : offset + size])
+
+    def damaged(self, segment: int, offset: int, what: str) -> Corrupt:
+        return self._source.damaged(segment, offset, f"in its new version: {what}")
+
+    def take_place(self) -> None:
+        self._replace(self._segment, self._data)
+
+    def discard(self) -> None:
+        self._data.clear()

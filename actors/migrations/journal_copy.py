@@ -27,7 +27,6 @@ from trilogue.actors.protocol.format.frames import ANY_FRAME_BYTES, Header
 
 BATCH_BYTES: Final = 1024 * 1024
 JUMP_BITS: Final = 40
-"""The width in bits of the random number that is added to a store's incarnation if its last incarnation is unknown."""
 
 type Progress = Callable[[str, float], None]
 """Receives the current phase, and the fraction of it that is done."""
@@ -48,8 +47,6 @@ class StoreLocation:
 
 
 class _Fingerprint:
-    """A digest of a journal's content that does not depend on where its records are stored."""
-
     def __init__(self) -> None:
         self._hash = hashlib.sha256()
         self.frames = 0

@@ -1,13 +1,12 @@
 """A connection between two processes: messages, requests and responses.
 
-``framing`` defines wire frames, ``trilogue.wire`` the messages, and ``handshake`` the opening exchange. The
-parts of a connection are ``byte_stream``, ``frame_reader``, ``frame_writer``, ``authentication`` and ``pending_requests``.
-Rules:
+``framing`` defines wire frames, ``trilogue.wire`` the messages, and ``handshake`` the opening exchange. The parts of a
+connection are ``byte_stream``, ``frame_reader`` and ``pending_requests``.
 
-1. Messages are delivered only after the peer has proved that it knows the token.
-2. A malformed wire frame closes its connection with a reason (`GOODBYE`) and affects nothing else.
-3. Nothing is ever pickled.
-4. Every request completes. If the connection is lost, it raises `Unavailable`.
+- Messages are delivered only after the peer has proved that it knows the token.
+- A malformed wire frame closes its connection with a reason (`GOODBYE`) and affects nothing else.
+- Nothing is ever pickled.
+- Every request completes. If the connection is lost, it raises `Unavailable`.
 """
 
 import asyncio
@@ -21,14 +20,11 @@ from typing import Any, Final, NamedTuple, Protocol, cast
 from msgspec import Raw, msgpack, structs
 
 from trilogue import wire
-from trilogue.actors.net.authentication import Authentication
-from trilogue.actors.net.byte_stream import ByteStream
-from trilogue.actors.net.frame_reader import FrameReader
-from trilogue.actors.net.frame_writer import FrameWriter
+from trilogue.actors.net.byte_stream import ByteStream, FrameWriter
+from trilogue.actors.net.frame_reader import FrameReader, read_buffers
 from trilogue.actors.net.framing import NO_MESSAGE_TYPE, pack, pack_item, pack_large, unpack_array
-from trilogue.actors.net.handshake import Handshake
+from trilogue.actors.net.handshake import Authentication, Handshake
 from trilogue.actors.net.pending_requests import PendingRequests
-from trilogue.actors.net.read_buffers import read_buffers
 from trilogue.actors.net.tokens import Trust
 from trilogue.actors.protocol.errors import Forbidden, NotAuthorized, ProtocolError, TrilogueError, Unavailable
 from trilogue.actors.protocol.format.refusals import Code
@@ -152,7 +148,6 @@ class Connection(asyncio.BufferedProtocol):
 
     @property
     def authenticated(self) -> asyncio.Future[None]:
-        """A future for the outcome of the handshake."""
         return self._authentication.done
 
     @property
@@ -177,7 +172,6 @@ class Connection(asyncio.BufferedProtocol):
         self._writer.write(pack(message))
 
     def send_packed(self, packed: bytes) -> None:
-        """Send a wire frame that `pack` has serialized."""
         self._writer.write(packed)
 
     def send_soon(self, packed: bytes) -> None:
@@ -187,7 +181,6 @@ class Connection(asyncio.BufferedProtocol):
         self._writer.add_to_batch(packed)
 
     def reply(self, request_id: int, value: Any) -> None:
-        """Send the response to a request."""
         send = self._writer.add_to_batch if self._writer.batches_responses else self._writer.write
         send(pack_large(wire.Reply(request_id, 0, value)))
 
@@ -197,7 +190,6 @@ class Connection(asyncio.BufferedProtocol):
         send(pack_large(wire.Reply(request_id, 0, value)))
 
     def refuse(self, request_id: int, code: Code, text: str) -> None:
-        """Respond to a request with a refusal."""
         self.send(wire.Reply(request_id, int(code), text))
         self._counts.refusals[code.name] += 1
 
@@ -275,7 +267,6 @@ class Connection(asyncio.BufferedProtocol):
     # ------------------------------------------------------------------ slowing the peer down
 
     def owes(self, answers: int) -> None:
-        """Add `answers` (may be negative) to the number of responses that this side still owes the peer."""
         self._reader.owes(answers)
 
     def yield_to_loop(self) -> None:
@@ -291,7 +282,6 @@ class Connection(asyncio.BufferedProtocol):
         self._reader.set_paused(True)
 
     def resume_reading(self) -> None:
-        """Resume reading after `pause_reading`."""
         self._reader.set_paused(False)
 
     @contextlib.asynccontextmanager

@@ -1,45 +1,88 @@
-"""Listens on an address and admits only authenticated peers. Rules:
+"""Listens on an address and admits only authenticated peers.
 
-1. Unauthenticated connections never displace authenticated ones. If there are too many unauthenticated connections, the server
-   picks the host with the most of them and closes that host's oldest. A host whose handshakes fail repeatedly is *suspect*.
-   Because TLS handshakes are expensive, the handshakes of suspect hosts run in a thread, and only one starts every
-   `suspect_gap_ms`. The other suspect connections wait in a queue. Once `suspects_max` are waiting, a host that also has an
-   authenticated connection skips the queue. The handshakes of other hosts run in a second thread while more than
-   `LOOP_HANDSHAKES_MAX` connections are unauthenticated, so that a burst of them cannot delay a writer's heartbeats.
-2. The server checks each message from a principal against the principal's rights (``protocol.rights``), on every port. It reads
-   these messages only as fast as the principal's rate limits allow. A quarter of all connections is reserved for the system
-   token.
-3. When a peer's token expires or is retired, the peer must prove that it has another token with the same rights. If it cannot,
-   it is disconnected.
+- Unauthenticated connections never displace authenticated ones. If there are too many unauthenticated connections, the server
+  picks the host with the most of them and closes that host's oldest. A host whose handshakes fail repeatedly is *suspect*.
+  Because TLS handshakes are expensive, the handshakes of suspect hosts run in a thread, and only one starts every
+  `suspect_gap_ms`. The other suspect connections wait in a queue. Once `suspects_max` are waiting, a host that also has an
+  authenticated connection skips the queue. The handshakes of other hosts run in a second thread while more than
+  `LOOP_HANDSHAKES_MAX` connections are unauthenticated, so that a burst of them cannot delay a writer's heartbeats.
+- The server checks each message from a principal against the principal's rights (``protocol.rights``), on every port. It reads
+  these messages only as fast as the principal's rate limits allow. A quarter of all connections is reserved for the system
+  token.
+- When a peer's token expires or is retired, the peer must prove that it has another token with the same rights. If it cannot,
+  it is disconnected.
+
+The server also finds the certificates and tokens, its own or its peers', that expire soon.
 """
 
 import asyncio
 import logging
-from collections.abc import Callable
+import os
+from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from functools import lru_cache
 from typing import Any, Final
 
 from trilogue import wire
 from trilogue.actors.net import in_memory
 from trilogue.actors.net.addresses import is_beyond_loopback, join_address, split_address
 from trilogue.actors.net.connection import Connection, OnClosed, OnMessage, Principal
-from trilogue.actors.net.expiry import expiring_credentials
-from trilogue.actors.net.tls import own_certificate
+from trilogue.actors.net.tls import AUTHORITY, CERTIFICATE, file_mark, own_certificate, read_pem
 from trilogue.actors.net.tokens import Trust
 from trilogue.actors.protocol.errors import Corrupt, ProtocolError, TrilogueError, UsageError
 from trilogue.actors.protocol.format.refusals import Code
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.rights import Budget, requests_in
+from trilogue.actors.runtime.clocks import wall_us
 from trilogue.actors.runtime.counters import Counts
 from trilogue.actors.runtime.event_log import read_own_logs
 from trilogue.actors.runtime.forks import keep_from_children
 from trilogue.actors.runtime.process import aligned_delay_s, spawn
 from trilogue.actors.runtime.tasks import Timer
-from trilogue.actors.status import ServerStatus, TlsMode
+from trilogue.actors.status import ExpiringCredential, ServerStatus, TlsMode
 
 logger = logging.getLogger(__name__)
 
+CERTIFICATE_NOTICE_DAYS: Final = 14
+TOKEN_NOTICE_DAYS: Final = 7
+REPORTED_MAX: Final = 5
+"""For each sort of credential."""
 LOOP_HANDSHAKES_MAX: Final = 8  # A TLS handshake blocks the event loop for up to 5 ms.
+
+
+def expiring_credentials(tls: str, connections: Iterable[Connection]) -> list[ExpiringCredential]:
+    """Return the credentials that expire first. `tls` is the actor's directory of certificates, or empty."""
+    now_s = wall_us() / 1e6
+    own = [*_own_ends(tls, tuple(file_mark(os.path.join(tls, name)) for name in (CERTIFICATE, AUTHORITY)))] if tls else []
+    ends: dict[str, set[tuple[int, str]]] = {what: {(end_s, "")} for what, end_s in own}
+    for connection in connections:
+        if (rights := connection.rights) is not None and rights.expires_s:
+            ends.setdefault("token", set()).add((rights.expires_s, rights.name))
+        if (certificate := connection.client_certificate) is not None:
+            ends.setdefault("client certificate", set()).add(certificate)
+    return [one for what, some in ends.items() for one in _due(what, some, now_s)]
+
+
+def _due(what: str, ends: Iterable[tuple[int, str]], now_s: float) -> Iterator[ExpiringCredential]:
+    notice_s = 86_400 * (TOKEN_NOTICE_DAYS if what == "token" else CERTIFICATE_NOTICE_DAYS)
+    for end_s, name in sorted(one for one in ends if one[0] < now_s + notice_s)[:REPORTED_MAX]:
+        yield ExpiringCredential(what=what, name=name, end_s=end_s)
+
+
+@lru_cache(maxsize=8)
+def _own_ends(tls: str, _marks: object) -> list[tuple[str, int]]:
+    """Return when the certificate and its authority expire. The marks make the cache follow the files."""
+    from cryptography import x509
+
+    try:
+        chain = x509.load_pem_x509_certificates(read_pem(os.path.join(tls, CERTIFICATE)))
+        trusted = x509.load_pem_x509_certificates(read_pem(os.path.join(tls, AUTHORITY)))
+    except OSError, ValueError:  # `doctor` reports unreadable files.
+        return []
+    ends = [("certificate", min(one.not_valid_after_utc for one in chain))]
+    if issuers := [one.not_valid_after_utc for one in trusted if one.subject == chain[-1].issuer]:
+        ends.append(("authority", max(issuers)))
+    return [(what, int(end.timestamp())) for what, end in ends]
 
 
 class Server:
@@ -98,7 +141,6 @@ class Server:
         self.address = join_address(host, port)
 
     async def close(self) -> None:
-        """Stop listening and close every connection."""
         self._timer.stop()
         self._greeting.stop()
         if self._server is not None:
@@ -107,7 +149,6 @@ class Server:
             connection.close("this actor is shutting down")
 
     def status(self) -> ServerStatus:
-        """Return the fields that this server adds to the actor's status."""
         tls: TlsMode = "off"
         if self._has_tls:
             tls = "mutual" if self._trust.mutual else "on"
@@ -126,7 +167,6 @@ class Server:
     # ------------------------------------------------------------------ called by its connections (`ConnectionAcceptor`)
 
     def accepted(self, connection: Connection) -> None:
-        """Register a new unauthenticated connection, and start or queue its handshake (rule 1)."""
         limits = self._limits
         self._unauthenticated.setdefault(connection.machine, {})[connection] = None
         self._unauthenticated_count += 1
@@ -154,7 +194,6 @@ class Server:
         return f"over {most} connections here" if len(self.connections) >= most else ""
 
     def admit(self, connection: Connection) -> OnMessage:
-        """Admit an authenticated connection and return its message handler."""
         self._forget_unauthenticated(connection)
         self.connections.add(connection)
         if (rights := connection.rights) is not None:
@@ -258,5 +297,4 @@ def respond_later(connection: Connection, request: int, work: Callable[[], Any])
 
 
 def respond_with_logs(connection: Connection, request: wire.Logs) -> None:
-    """Serve LOGS, as every actor does."""
     respond_later(connection, request.id, lambda: asyncio.to_thread(read_own_logs, request.after, request.level, request.last))

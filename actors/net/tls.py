@@ -1,16 +1,16 @@
 """TLS 1.3 for one connection, using OpenSSL with memory buffers.
 
 A certificate directory has the layout of a Kubernetes secret: `ca.crt` (the trusted authorities), plus `tls.crt` and `tls.key`,
-which a client needs only for mutual TLS. Rules:
+which a client needs only for mutual TLS.
 
-1. The actors' certificate contains no host address, because addresses change. It is issued for the name `trilogue`, unless a
-   file called `name` gives another name.
-2. Each new connection uses the current files. If the current files are unusable, the last valid certificates stay in use.
-3. An acceptor first sends a fixed plaintext *preamble*, so that either side can report a mismatch in TLS settings. Neither side
-   ever falls back to plaintext.
-4. Without a directory, the acceptor shows a certificate that its process has made, and that no authority vouches for. The token
-   does: both proofs of the ``handshake`` cover the certificate's hash (`binding`), as in RFC 5929. Whoever relays a connection
-   must show another certificate, so the proofs fail. Nobody checks such a certificate's name or dates.
+- The actors' certificate contains no host address, because addresses change. It is issued for the name `trilogue`, unless a
+  file called `name` gives another name.
+- Each new connection uses the current files. If the current files are unusable, the last valid certificates stay in use.
+- An acceptor first sends a fixed plaintext *preamble*, so that either side can report a mismatch in TLS settings. Neither side
+  ever falls back to plaintext.
+- Without a directory, the acceptor shows a certificate that its process has made, and that no authority vouches for. The token
+  does: both proofs of the ``handshake`` cover the certificate's hash (`binding`), as in RFC 5929. Whoever relays a connection
+  must show another certificate, so the proofs fail. Nobody checks such a certificate's name or dates.
 """
 
 import contextlib
@@ -72,7 +72,6 @@ class Tls:
             self.take(b"")
 
     def send(self, data: bytes) -> None:
-        """Encrypt `data`, and write it."""
         if self._early is not None:
             self._early.append(data)
         elif not self._has_failed:
@@ -81,7 +80,6 @@ class Tls:
 
     @property
     def is_handshaking(self) -> bool:
-        """Whether the TLS handshake is still in progress."""
         return self._early is not None
 
     @property
@@ -278,8 +276,7 @@ def read_pem(path: str | os.PathLike[str]) -> bytes:
 
 @contextlib.contextmanager
 def for_openssl(path: Path) -> Iterator[Path]:
-    """Yield the path of a file that has the cleaned contents (`read_pem`). A file is needed because the `ssl` module loads keys
-    only from files."""
+    """Yield a file with the cleaned contents (`read_pem`), because the `ssl` module loads keys only from files."""
     if (pem := read_pem(path)) == path.read_bytes():
         yield path
         return

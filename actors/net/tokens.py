@@ -1,9 +1,9 @@
-"""The tokens that a process uses to authenticate itself and its peers. Rules:
+"""The tokens that a process uses to authenticate itself and its peers.
 
-1. A token file has one token per line, newest first. All are valid, so tokens can be rotated without downtime.
-2. A token with rights is ``trl1.GRANT.SECRET``. The grant is its `Rights` as base64 JSON. The secret is the grant's HMAC under
-   the system token (as in macaroons). Actors therefore need no list of issued tokens, and a grant cannot be altered.
-3. A token with rights is valid until it expires, or until the system token that issued it is retired.
+- A token file has one token per line, newest first. All are valid, so tokens can be rotated without downtime.
+- A token with rights is ``trl1.GRANT.SECRET``. The grant is its `Rights` as base64 JSON. The secret is the grant's HMAC under
+  the system token (as in macaroons). Actors therefore need no list of issued tokens, and a grant cannot be altered.
+- A token with rights is valid until it expires, or until the system token that issued it is retired.
 """
 
 import base64
@@ -142,8 +142,7 @@ def secret_of(system_token: str, grant: str) -> str:
 
 @lru_cache(maxsize=256)
 def rights_in(grant: str) -> Rights | None:
-    """Decode a token's rights, or return None if `grant` is empty. Raises `NotAuthorized` if it is invalid. An unknown field is
-    invalid too, because it might restrict access."""
+    """Return None for an empty `grant`. Raises `NotAuthorized`, also for an unknown field, which might restrict access."""
     try:
         return check_rights(Rights(**json.loads(base64.urlsafe_b64decode(grant + "==")))) if grant else None
     except ValueError, TypeError, RecursionError, UsageError:

@@ -1,18 +1,22 @@
 """Reads and updates the register over a process's existing store connections.
 
-It executes the effects of ``protocol.register.proposal``, and discovers, creates and changes the voter set (`VoterSet`). Rules:
+It executes the effects of ``protocol.register.proposal``, and discovers, creates and changes the voter set (`VoterSet`).
 
-1. Each round of a proposal is sent to all acceptors (voting stores) at once. The proposal continues as soon as a majority has
-   responded, and never waits for a disconnected acceptor.
-2. A failed round is retried after a random delay (``backoff``) until the caller's timeout. `Unavailable` then lists the missing
-   stores and warns that the change may have been applied.
-3. The voters of voter set 1 are the *founders*. That set is created only if no founder, and no other store that responds, knows
-   a voter set. It is used once all founders have it on disk. While stores are added to a system with fewer than three,
-   processes may disagree about the founders. They agree on the first, so that one must accept the set before the others get it.
-4. If an acceptor does not know its voter set yet, this client sends it the set (FOUND) and retries the request once.
-5. Changing the voter set takes four steps. First, all of the register's keys are migrated to the current set. Then the next set
-   is decided, its acceptors are notified, and the keys are migrated to it. Another process can finish an interrupted change.
-6. A majority decides each new voter set, except in a rescue (``voter_set``, rule 5). The rescue writes each key with `restore`.
+- Each round of a proposal is sent to all acceptors (voting stores) at once. The proposal continues as soon as a majority has
+  responded, and never waits for a disconnected acceptor.
+- A failed round is retried after a random delay (``backoff``) until the caller's timeout. `Unavailable` then lists the missing
+  stores and warns that the change may have been applied.
+- *Founders.* The voters of voter set 1 are the *founders*. That set is created only if no founder, and no other store that
+  responds, knows a voter set. It is used once all founders have it on disk. While stores are added to a system with fewer than
+  three, processes may disagree about the founders. They agree on the first, so that one must accept the set before the others
+  get it.
+- *Unknown sets.* If an acceptor does not know its voter set yet, this client sends it the set (FOUND) and retries the request
+  once.
+- *Changes.* Changing the voter set takes four steps. First, all of the register's keys are migrated to the current set. Then
+  the next set is decided, its acceptors are notified, and the keys are migrated to it. Another process can finish an
+  interrupted change.
+- *Rescues.* A majority decides each new voter set, except in a rescue (``register.votes``). The rescue writes each key with
+  `restore`.
 """
 
 import asyncio
@@ -49,17 +53,22 @@ from trilogue.actors.protocol.register.proposal import (
     VersionConflict,
     VoteEvent,
 )
-from trilogue.actors.protocol.register.voter_set import (
+from trilogue.actors.protocol.register.votes import (
+    NO_BALLOT,
     VOTER_SET_KEY,
+    Ballots,
     KnownVoterSets,
+    Vote,
     VoterSet,
+    ballot_from,
+    check_key,
     decode_voter_set,
     encode_voter_set,
     following,
     founders_of,
+    vote_from_prepare,
     voter_set_from,
 )
-from trilogue.actors.protocol.register.votes import NO_BALLOT, Ballots, Vote, ballot_from, check_key, vote_from_prepare
 from trilogue.actors.protocol.timing.backoff import register_after_s
 from trilogue.actors.runtime.process import spawn
 
@@ -123,7 +132,7 @@ class RegisterClient:
         return outcome
 
     def add_founders(self, stores: Iterable[str]) -> None:
-        """Count added stores among the founders, so that one emptied store does not look like a new system (rule 3)."""
+        """Count added stores among the founders, so that one emptied store does not look like a new system (*founders*)."""
         self._founders = founders_of([*dict.fromkeys([*self._founders, *stores])])
 
     def learn(self, voter_set: VoterSet) -> None:
@@ -275,8 +284,7 @@ class RegisterClient:
         return self._voter_sets.newest or await self._until_done(self._find_or_found)
 
     async def _find(self, number: int) -> None:
-        """Request voter set `number` from all stores and cache the first response. The stores that know the set are its own
-        voters and the voters of the next set."""
+        """Ask all stores for a voter set, and cache the first response. Its own voters and those of the next set know it."""
 
         async def ask(connection: Connection) -> VoterSet:
             _, known, members = await self._request(connection, wire.VoterSet(number))
@@ -323,7 +331,7 @@ class RegisterClient:
         return responses
 
     async def _find_or_found(self) -> VoterSet:
-        """Try once to discover a voter set or to create voter set 1 (rule 3). Raises `Unavailable`."""
+        """Try once to discover a voter set or to create voter set 1 (*founders*). Raises `Unavailable`."""
         acceptors = await self._learn(self._everyone(), 0)
         if self._voter_sets.newest is None:
             founders = self._founders
@@ -341,7 +349,6 @@ class RegisterClient:
     # ------------------------------------------------------------------ changing the voter set
 
     async def _move(self, stores: tuple[str, ...], keys: tuple[str, ...]) -> VoterSet:
-        """Change the voter set (rule 5)."""
         await self._learn(self._everyone(), 0)
         present = await self._known()
         await self._move_keys(keys)
@@ -374,7 +381,7 @@ class RegisterClient:
     async def _announce(self, present: VoterSet, chosen: VoterSet) -> None:
         """Announce the voter set `chosen` to the old and new voters, until a majority of the new voters confirm it.
 
-        The remaining voters get it with their next request (rule 4).
+        The remaining voters get it with their next request (*unknown sets*).
         """
         names = list(dict.fromkeys([*chosen.acceptors, *present.acceptors]))
 

@@ -15,11 +15,7 @@ BUCKETS_S: Final = (0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 
 
 @dataclass(slots=True)
 class Counts:
-    """Totals since the process started.
-
-    `waits` is a histogram of commit or disk latencies. It has one bucket for each limit in `BUCKETS_S`, and one for longer
-    waits.
-    """
+    """Totals since the process started. `waits` counts latencies in a bucket for each of `BUCKETS_S`, and one for the rest."""
 
     bytes_in: int = 0
     bytes_out: int = 0
@@ -36,11 +32,9 @@ class Counts:
     waited_s: float = 0.0
 
     def waited(self, seconds: float, times: int = 1) -> None:
-        """Add `times` waits of this duration to the histogram."""
         self.waits[bisect_left(BUCKETS_S, seconds)] += times
         self.waited_s += seconds * times
 
     def status(self) -> CountsStatus:
-        """Return a serializable copy of the counters."""
         totals = {one.name: getattr(self, one.name) for one in fields(self)}
         return cast(CountsStatus, totals | {"refusals": {**self.refusals}, "waits": [*self.waits]})

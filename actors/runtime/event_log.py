@@ -1,17 +1,17 @@
-"""An actor's diagnostic log, with one line per event. Rules:
+"""An actor's diagnostic log, with one line per event.
 
-1. An event has a time, a level, the system, the actor and a text. A writer's events also have its partition and epoch.
-2. Events are written as JSON to `DATA/logs/ACTOR.jsonl`, a file that outlives the process. They are also written as text to
-   stderr, which Ray saves and by default never prunes, until the process has written `STDERR_BYTES_MAX` there.
-3. At most `LOG_REPEATS_MAX` events of one kind are written per minute. The next event reports how many were suppressed.
-4. A failure to write the log is ignored.
+- An event has a time, a level, the system, the actor and a text. A writer's events also have its partition and epoch.
+- Events are written as JSON to `DATA/logs/ACTOR.jsonl`, a file that outlives the process. They are also written as text to
+  stderr, which Ray saves and by default never prunes, until the process has written `STDERR_BYTES_MAX` there.
+- At most `LOG_REPEATS_MAX` events of one kind are written per minute. The next event reports how many were suppressed.
+- A failure to write the log is ignored.
 """
 
 import contextlib
 import json
 import logging
 import os
-from collections.abc import Iterator, Mapping
+from collections.abc import Hashable, Iterator, Mapping
 from datetime import UTC, datetime
 from io import TextIOWrapper
 from itertools import islice, takewhile
@@ -22,10 +22,13 @@ from typing import Any, Final
 
 from trilogue.actors.log_records import original_message
 from trilogue.actors.printable import printable_text
-from trilogue.actors.protocol.limits import LOG_EVENTS_MAX, LOG_FILE_BYTES, LOG_TEXT_MAX, MIB
-from trilogue.actors.runtime.log_repeats import LogRepeats
+from trilogue.actors.protocol.limits import LOG_EVENTS_MAX, LOG_FILE_BYTES, LOG_REPEATS_MAX, LOG_TEXT_MAX, MIB
 from trilogue.actors.runtime.private_files import create_folder, private
 
+HANDLER_LOGS: Final = "trilogue.client.handlers"
+"""The documented parent of the loggers of workers."""
+KINDS_MAX: Final = 256
+"""Further kinds count as one."""
 type Event = dict[str, Any]
 LEVELS: Final = {"INFO": logging.INFO, "WARNING": logging.WARNING, "ERROR": logging.ERROR}
 STDERR_BYTES_MAX: Final = 1 * MIB
@@ -34,9 +37,32 @@ about: Event = {}
 """Fields added to every event of this process."""
 
 
-class EventLog(RotatingFileHandler):
-    """Writes the events of one actor."""
+class LogRepeats:
+    """Counts the lines of each kind, and admits `lines_max` a minute."""
 
+    def __init__(self, lines_max: int = LOG_REPEATS_MAX) -> None:
+        self._lines_max = lines_max
+        self._kinds: dict[Hashable, tuple[float, int]] = {}  # The start of the kind's current minute, and its count.
+
+    def suffix_of(self, kind: Hashable, now_s: float) -> str | None:
+        """Count a line. Return None to suppress it, or else what to append to it about the suppressed lines."""
+        if kind not in self._kinds and len(self._kinds) >= KINDS_MAX:
+            kind = None
+        began_s, count = self._kinds.get(kind, (now_s, 0))
+        left_out = 0
+        if now_s - began_s >= 60:
+            left_out = count - self._lines_max
+            began_s = now_s
+            count = 0
+        self._kinds[kind] = began_s, count + 1
+        if count >= self._lines_max:
+            return None
+        if left_out > 0:
+            return f" ({left_out:,} similar events were suppressed)"
+        return " (similar events are suppressed for a minute)" if count == self._lines_max - 1 else ""
+
+
+class EventLog(RotatingFileHandler):
     def __init__(self, directory: Path, actor: str) -> None:
         super().__init__(directory / f"{actor}.jsonl", maxBytes=LOG_FILE_BYTES, backupCount=1, delay=True)
         self.directory = directory
@@ -68,7 +94,7 @@ class EventLog(RotatingFileHandler):
             os.write(2, f"{line}\n".encode())
 
     def handleError(self, record: logging.LogRecord) -> None:
-        """Ignore write errors (rule 4)."""
+        """Ignore write errors."""
 
 
 def begin_logs(data: str, system: str, actor: str) -> None:

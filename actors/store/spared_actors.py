@@ -1,8 +1,8 @@
-"""Finds the actors that retention must spare, because it would delete calls that have yet to run. Rules:
+"""Finds the actors that retention must spare, because it would delete calls that have yet to run.
 
-1. An actor is *spared* while it has a commit, and an expired call after the one that has begun. That one has its own copy.
-2. An EXPIRY record spares it by a leading rule for its name, which repeats the watermark that last applied to it.
-3. Only the actors that were spared before, and those in the newly expired frames, are looked at.
+- An actor is *spared* while it has a commit, and an expired call after the one that has begun. That one has its own copy.
+- An EXPIRY record spares it by a leading rule for its name, which repeats the watermark that last applied to it.
+- Only the actors that were spared before, and those in the newly expired frames, are looked at.
 """
 
 import glob
@@ -11,11 +11,11 @@ from operator import attrgetter
 
 from trilogue.actors.index.call_keys import CallKeys
 from trilogue.actors.index.partition import PartitionIndex, ReadRecord
-from trilogue.actors.protocol.format.call_standing import last_begun_in
+from trilogue.actors.protocol.format.handler_sessions import last_begun_in
 from trilogue.actors.protocol.format.records import ExpiryRule
 from trilogue.actors.protocol.format.watermarks import NO_WATERMARKS, sparing_rules
 from trilogue.actors.protocol.globs import literal_parts, matches
-from trilogue.actors.store.changed_sessions import sessions_in
+from trilogue.actors.store.searches import sessions_in
 
 
 class SparedActors:

@@ -13,7 +13,7 @@ and delivered messages back to subscribers.
 - *Look-ups.* While a response is due and nothing arrives, the link looks up the partition's writer every 300 ms. If the
   partition has moved, the link closes the connection. While the SessionActor reports that it is waiting for a store, the link
   also looks up the writer with each ping. The first look-up comes later if recent responses were slow
-  (``protocol.timing.response_time``).
+  (``timing.failure_detector``).
 - *Requests.* A request is retried, at a new address if needed, until its deadline. A permanent refusal is raised immediately.
   An open connection loses nothing, so a request is repeated there only after a refusal, and not because its response is slow.
 - A client that has never reached the system still accepts messages. They wait until the partitions are known.
@@ -41,8 +41,7 @@ from trilogue.actors.protocol.layout import Layout, partition_number
 from trilogue.actors.protocol.messages import Message
 from trilogue.actors.protocol.timing.backoff import reconnect_after_s
 from trilogue.actors.runtime.tasks import Tasks, Timer
-from trilogue.client.connection.abandoned_reads import READS, AbandonedReads
-from trilogue.client.connection.bulk_work import BULK_BYTES, BULK_MESSAGES, BulkWork
+from trilogue.client.connection.bulk_work import BULK_BYTES, BULK_MESSAGES, READS, AbandonedReads, BulkWork
 from trilogue.client.connection.routes import Divided, Route, Routes
 from trilogue.client.connection.state import ClientStateTracker
 from trilogue.client.outbox.outbox import Outbox
@@ -84,8 +83,6 @@ def deliveries_of(batch: wire.ReaderBatch) -> list[Delivery]:
 
 
 class DeliveryListener(Protocol):
-    """The callbacks through which a link notifies a subscription."""
-
     def delivered(self, delivery: Delivery) -> None:
         """Handle newly committed messages. Other subscribers may get the same `Delivery` object."""
 
@@ -100,8 +97,6 @@ class DeliveryListener(Protocol):
 
 
 class ResultListener(Protocol):
-    """The callbacks through which the links notify the callers of durable actors."""
-
     def opened(self, link: PartitionLink) -> None:
         """Handle a link that has just opened. Nothing has been submitted on it yet."""
 
@@ -116,8 +111,6 @@ class ResultListener(Protocol):
 
 
 class PartitionLink:
-    """The connection to one partition's SessionActor."""
-
     def __init__(self, flow: PartitionFlow, links: Links, tasks: Tasks) -> None:
         limits = links.limits
         self.flow = flow
@@ -671,14 +664,12 @@ class Links:
         routes.on_divided = self._divide
 
     def begin(self) -> None:
-        """Start looking up the number of partitions, retrying indefinitely."""
         if self.routes.layout is None:
             self._tasks.spawn(self._discover_partitions(), "trilogue-learn")
         else:
             self._reached(self.routes.layout)
 
     def pump(self) -> None:
-        """Submit the waiting messages of all partitions."""
         if self._end is not None:
             return
         outbox = self._outbox
@@ -830,7 +821,6 @@ class Links:
 
     @property
     def trouble(self) -> str:
-        """A user-facing explanation of why messages cannot be sent, or "" if there is no error."""
         return self._all_trouble(list(self._links.values()))  # Copy the links, since any thread may read this property.
 
     def note(self) -> None:

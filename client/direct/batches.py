@@ -1,26 +1,31 @@
-"""Atomic batches and deletions, which are sent as mutations (``protocol.sequencing.mutations``). Rules:
+"""Atomic batches and deletions, which are sent as mutations (``protocol.sequencing.mutations``).
 
-1. A call first waits for the outcomes of the messages that this client has posted to the session.
-2. A batch with an idempotency key is sent as the only mutation of a producer that is named after the key. So a repeat is
-   recognized, whichever process sends it.
-3. A batch without a key is sent under a random sender id, called a *channel* (see ``mutation_requests``). If the call ends
-   without a response, the next call with the same arguments reuses that channel, and so the SessionActor recognizes the repeat.
+- A call first waits for the outcomes of the messages that this client has posted to the session.
+- A batch with an idempotency key is sent as the only mutation of a producer that is named after the key. So a repeat is
+  recognized, whichever process sends it.
+- A batch without a key is sent under a random sender id, called a *channel* (see ``mutation_requests``). If the call ends
+  without a response, the next call with the same arguments reuses that channel, and so the SessionActor recognizes the repeat.
+
+To erase all of one sender's messages, the stores must find them, because only they know who sent a trimmed message.
 """
 
 import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Set
+from functools import partial
 from itertools import islice
 from typing import Final, NamedTuple
 
 import msgpack
 
+from trilogue import wire
 from trilogue.actors.protocol.errors import (
     ConflictingKey,
     InvalidBatch,
     InvalidHeaders,
     InvalidSession,
     MessageTooLarge,
+    ProtocolError,
     SessionClosed,
     Unavailable,
     UnexpectedSeq,
@@ -53,13 +58,15 @@ from trilogue.client.connection.queries import SEQ_MAX, check_count
 from trilogue.client.direct.mutation_requests import Channel, MutationSender
 from trilogue.client.outbox.bulk_input import as_bytes
 from trilogue.client.outbox.outbox import Outbox
+from trilogue.client.reading.bulk import BulkReader, PartitionStores
 
 UNANSWERED_BATCHES_MAX: Final = 1_024
-"""The maximum number of keyless batches that a client remembers because they got no response (rule 3)."""
+"""The maximum number of keyless batches that a client remembers because they got no response."""
+ERASURES_AT_ONCE_MAX: Final = 32
 
 
 class _Unanswered(NamedTuple):
-    """A keyless batch that got no response (rule 3)."""
+    """A keyless batch that got no response."""
 
     call: bytes  # The digest of the call's arguments.
     channel: Channel
@@ -85,8 +92,6 @@ def _if_head(expected_seq: int | None) -> int:
 
 
 class Batches:
-    """Sends the batches and deletions of one client."""
-
     def __init__(self, links: Links, outbox: Outbox, mutations: MutationSender) -> None:
         self._links = links
         self._outbox = outbox
@@ -173,7 +178,7 @@ class Batches:
             raise Unavailable(f"{text}: {self._links.trouble or 'try again later'}") from None
 
     async def _send_on_channel(self, mutation: Mutation, sender: str) -> tuple[str, MutationResult]:
-        """Send a batch without a key (rule 3), and return its sender id and the response."""
+        """Send a batch without a key, and return its sender id and the response."""
         call = _digest_of_call(mutation, sender) if self._unanswered else b""
         earlier = next((entry for entry in self._unanswered if entry.call == call), None)
         if earlier is not None:
@@ -190,13 +195,11 @@ class Batches:
 
 
 def _digest_of_call(mutation: Mutation, sender: str) -> bytes:
-    """Return a digest that identifies a `send_batch` call."""
     batch = [(body, compared_headers(headers)) for body, headers in mutation.batch]
     return digest_of(msgpack.packb([mutation.session, sender, mutation.if_head, batch]))
 
 
 def _check_outcome(mutation: Mutation, result: MutationResult, key: str | None) -> None:
-    """Raise the error for a refused batch."""
     session = mutation.session
     if result.outcome == MutationOutcome.OVERTAKEN:
         raise UnexpectedSeq(session, mutation.if_head, result.head)
@@ -204,3 +207,27 @@ def _check_outcome(mutation: Mutation, result: MutationResult, key: str | None) 
         raise SessionClosed(f"session {session!r} is closed, so the batch was not stored: write to another session")
     if result.outcome > MutationOutcome.DUPLICATE:
         raise ConflictingKey(f"key {key!r} was used in session {session!r} for another batch: use a new key")
+
+
+async def erase_sent_by(bulk: BulkReader, session: str, author: str, erase: Callable[[int], Awaitable[None]]) -> int:
+    """Call `erase` with the seq of each of the author's messages that is not erased yet, and return their number."""
+
+    async def page(after: int, stores: PartitionStores) -> tuple[list[int], int | None]:
+        def read(response: tuple[list[int], int | None]) -> tuple[list[int], int | None]:
+            _, next_after = response
+            if next_after is not None and next_after <= after:
+                raise ProtocolError("the response to SENT_BY does not advance")
+            return response
+
+        return await stores.ask(read, wire.SentBy(session, author, after))
+
+    erased = 0
+    after: int | None = 0
+    while after is not None:
+        seqs, after = await bulk.with_stores_of(session, partial(page, after))
+        for at in range(0, len(seqs), ERASURES_AT_ONCE_MAX):
+            for error in await asyncio.gather(*map(erase, seqs[at : at + ERASURES_AT_ONCE_MAX]), return_exceptions=True):
+                if error is not None:
+                    raise error
+        erased += len(seqs)
+    return erased

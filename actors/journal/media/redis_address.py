@@ -21,8 +21,6 @@ _OPTION: Final = re.compile(r"[a-z_]{1,20}")
 
 
 class RedisAddress(NamedTuple):
-    """The address of one database on a Redis server, or on the cluster that the server belongs to."""
-
     host: str
     port: int
     database: int = 0
@@ -46,7 +44,6 @@ class RedisAddress(NamedTuple):
 
 
 WITNESS: Final = "witness.json"
-"""The file in a store's directory that records what its Redis server has acknowledged (``redis``)."""
 
 
 class RedisClusterNode(NamedTuple):
@@ -58,7 +55,6 @@ class RedisClusterNode(NamedTuple):
 
 
 def is_redis(url: str) -> bool:
-    """Return True if the URL has a Redis scheme."""
     return url.partition("://")[0].lower() in SCHEMES and "://" in url
 
 

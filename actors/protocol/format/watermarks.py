@@ -14,29 +14,23 @@ from collections.abc import Iterable, Sequence
 from typing import Any, Final, NamedTuple
 
 from trilogue.actors.protocol.format.records import ExpiryRule
-from trilogue.actors.protocol.globs import matches
+from trilogue.actors.protocol.globs import covers, matches, may_overlap
 from trilogue.actors.protocol.ids import RESERVED
-from trilogue.actors.protocol.pattern_relations import covers, may_overlap
 
 type Rules = tuple[ExpiryRule, ...]
 
 
 class Watermarks(NamedTuple):
-    """How far retention has advanced in a partition.
-
-    `floor` is the highest FLOOR watermark. `expiries` has each distinct list of EXPIRY rules, with their highest watermarks.
-    """
+    """`floor` is the highest FLOOR watermark. `expiries` has each distinct list of EXPIRY rules, with its highest ones."""
 
     floor: int = 0
     expiries: tuple[Rules, ...] = ()
 
     @classmethod
     def of(cls, floor: int, expiries: Iterable[Iterable[Sequence[Any]]]) -> Watermarks:
-        """Rebuild watermarks from plain arrays."""
         return cls(floor, tuple(tuple(map(ExpiryRule._make, rules)) for rules in expiries))
 
     def raised(self, rules: Sequence[ExpiryRule]) -> Watermarks:
-        """Return the watermarks after an EXPIRY record with these rules."""
         known = {_shape(one): one for one in self.expiries}
         before = known.get(_shape(rules), rules)
         known[_shape(rules)] = now = tuple(map(max, before, rules))
@@ -47,7 +41,6 @@ class Watermarks(NamedTuple):
         return Watermarks(self.floor, tuple(rules[len(sparing_rules(rules)) :] for rules in self.expiries))
 
     def rules_of(self, session: str) -> list[ExpiryRule]:
-        """Return the EXPIRY rules that remove messages of this session."""
         found = (next((one for one in rules if matches(session, one.pattern)), None) for rules in self.expiries)
         return [rule for rule in found if rule is not None and rule.upto > self.floor]
 

@@ -1,34 +1,46 @@
 """One proposer's operation on the register: runs CASPaxos rounds until the operation is decided.
 
 The caller calls `start` at the beginning, and again after each `RetryRoundEffect`. It executes the effects, and delivers at
-most one response from each acceptor to each request. Rules:
+most one response from each acceptor to each request.
 
-1. A round requests promises under a new ballot. Each promise reports the value that the acceptor last accepted. Once a majority
-   has promised, the reported value with the highest ballot wins. The round then asks the acceptors to accept either that value,
-   or the new value that the operation derives from it. The operation has an outcome only when a majority has accepted.
-2. A round without a majority is retried until there is an outcome. A missing response never means "no".
-3. A compare-and-set has succeeded if it finds its own data with the intended version. Two proposers must therefore never
-   propose the same data. To ensure this, the data includes the id of its writer. If the operation finds another version, the
-   outcome is `VersionConflict`. Its field `tried` is true if the operation had already proposed its data. That write may have
-   succeeded and then been overwritten.
-4. A value that a majority has accepted under the same ballot is current. A read first queries the acceptors without a ballot,
-   which writes nothing. It runs a full round only if their responses do not reveal a current value.
-5. When the voter set changes, a key's value is marked as *moved*, and never changes again under the old voter set. The
-   operation continues under the next voter set, which is stored in `VOTER_SET_KEY`.
-6. A key that is empty under voter set v > 1 may have a value under v - 1. That value (or its absence) is first marked as moved,
-   and then carried over to voter set v.
-7. The first voter set after a quorum rescue starts with the values that the rescue restores. Under that voter set, an empty key
-   is one that has not been restored yet. Only `Restore` may write it, and all other operations retry.
-8. A key may be *born* under a later voter set, because its name was not in use before. It is never looked up or written under
-   an earlier one, whose voters may be gone.
+- *Rounds.* A round requests promises under a new ballot. Each promise reports the value that the acceptor last accepted. Once a
+  majority has promised, the reported value with the highest ballot wins. The round then asks the acceptors to accept either
+  that value, or the new value that the operation derives from it. The operation has an outcome only when a majority has
+  accepted.
+- *Retries.* A round without a majority is retried until there is an outcome. A missing response never means "no".
+- *Compare-and-set.* A compare-and-set has succeeded if it finds its own data with the intended version. Two proposers must
+  therefore never propose the same data. To ensure this, the data includes the id of its writer. If the operation finds another
+  version, the outcome is `VersionConflict`. Its field `tried` is true if the operation had already proposed its data. That
+  write may have succeeded and then been overwritten.
+- *Reads.* A value that a majority has accepted under the same ballot is current. A read first queries the acceptors without a
+  ballot, which writes nothing. It runs a full round only if their responses do not reveal a current value.
+- *Moved keys.* When the voter set changes, a key's value is marked as *moved*, and never changes again under the old voter set.
+  The operation continues under the next voter set, which is stored in `VOTER_SET_KEY`.
+- *Carrying over.* A key that is empty under voter set v > 1 may have a value under v - 1. That value (or its absence) is first
+  marked as moved, and then carried over to voter set v.
+- *After a rescue.* The first voter set after a quorum rescue starts with the values that the rescue restores. Under that voter
+  set, an empty key is one that has not been restored yet. Only `Restore` may write it, and all other operations retry.
+- *Later keys.* A key may be *born* under a later voter set, because its name was not in use before. It is never looked up or
+  written under an earlier one, whose voters may be gone.
 """
 
 from enum import Enum
 from typing import NamedTuple
 
 from trilogue.actors.protocol.invariants import require
-from trilogue.actors.protocol.register.voter_set import VOTER_SET_KEY, KnownVoterSets, VoterSet, decode_voter_set, is_first
-from trilogue.actors.protocol.register.votes import ABSENT, NO_BALLOT, Ballot, Ballots, Value, Vote
+from trilogue.actors.protocol.register.votes import (
+    ABSENT,
+    NO_BALLOT,
+    VOTER_SET_KEY,
+    Ballot,
+    Ballots,
+    KnownVoterSets,
+    Value,
+    Vote,
+    VoterSet,
+    decode_voter_set,
+    is_first,
+)
 
 
 class RegisterRead(NamedTuple):
@@ -43,10 +55,7 @@ class RegisterCompareAndSet(NamedTuple):
 
 
 class Restore(NamedTuple):
-    """Write `data` as `version` after a quorum rescue.
-
-    If the key already has another value, the outcome is `VersionConflict`.
-    """
+    """Write `data` as `version` after a rescue. If the key has another value, the outcome is `VersionConflict`."""
 
     version: int
     data: bytes
@@ -60,8 +69,6 @@ class ValueFound(NamedTuple):
 
 
 class ValueWritten(NamedTuple):
-    """The write succeeded with this version."""
-
     version: int
 
 
@@ -105,14 +112,10 @@ class FetchVoterSetEffect(NamedTuple):
 
 
 class ProposalDoneEffect(NamedTuple):
-    """The operation has finished with `outcome`."""
-
     outcome: Outcome
 
 
 class VoteEvent(NamedTuple):
-    """The acceptor on the store `name` has responded."""
-
     ask: int
     name: str
     vote: Vote
@@ -147,11 +150,7 @@ class _Carried(NamedTuple):
 
 
 class Proposal:
-    """One register operation.
-
-    If `pinned` is not 0, the operation runs only under the voter set with that number. Only operations on `VOTER_SET_KEY` are
-    pinned.
-    """
+    """One operation. One on `VOTER_SET_KEY` may be `pinned`, and then runs only under the voter set with that number."""
 
     def __init__(
         self, key: str, operation: Operation, voter_sets: KnownVoterSets, ballots: Ballots, pinned: int = 0, born: int = 0
@@ -196,7 +195,6 @@ class Proposal:
         return [SendPrepareEffect(self._new_request(), voter_set, self._key, self._ballot)]
 
     def handle(self, event: Event) -> list[Effect]:
-        """Process one acceptor's response and return the resulting effects."""
         if self._lookup is not None:
             return self._from_lookup(self._lookup.handle(event))
         if (
@@ -237,7 +235,7 @@ class Proposal:
         return [RetryRoundEffect(self._conflict)]
 
     def _decide(self) -> list[Effect]:
-        """Decide what to propose, once a majority has reported its accepted values. The highest ballot wins (rule 1)."""
+        """Decide what to propose, once a majority has reported its accepted values. The highest ballot wins."""
         top = max(self._votes.values(), key=lambda vote: vote.accepted)
         in_force = all(vote.accepted == top.accepted for vote in self._votes.values())
         value = top.value
@@ -276,10 +274,7 @@ class Proposal:
         return VersionConflict(version, data, self._tried)
 
     def _propose(self, old: Value, new: Value, then: Outcome | None, in_force: bool) -> list[Effect]:
-        """Propose `new`, and finish with the outcome `then` once it is accepted.
-
-        If `then` is None, continue under the next voter set instead of finishing.
-        """
+        """Propose `new`. Once it is accepted, finish with `then`, or continue under the next voter set if that is None."""
         self._value = new
         self._then = then
         if new == old and in_force:
@@ -301,7 +296,7 @@ class Proposal:
     # ------------------------------------------------------------------ changes of voter set
 
     def _follow(self) -> list[Effect]:
-        """Carry a moved key's value over to the next voter set, and continue there (rules 5 and 6)."""
+        """Carry a moved key's value over to the next voter set, and continue there."""
         number = self._here + 1
         self._carried = _Carried(number, self._value._replace(moved=False))
         self._goal = max(self._goal, number)

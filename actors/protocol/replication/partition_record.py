@@ -1,10 +1,10 @@
-"""A partition's record in the register: its current writer, and which stores hold which part of its log. Rules:
+"""A partition's record in the register: its current writer, and which stores hold which part of its log.
 
-1. A replica is identified by (store, incarnation); its name serves only to find the store.
-2. The record divides the log into ranges of frames, each with its own replicas. The first range starts at frame 1, and each
-   range ends where the next begins. The last range is open-ended.
-3. The record does not say where the log ends. Only the replicas of the last range know that.
-4. A record is decoded completely, or `ProtocolError` is raised.
+- A replica is identified by (store, incarnation); its name serves only to find the store.
+- The record divides the log into ranges of frames, each with its own replicas. The first range starts at frame 1, and each
+  range ends where the next begins. The last range is open-ended.
+- The record does not say where the log ends. Only the replicas of the last range know that.
+- A record is decoded completely, or `ProtocolError` is raised.
 """
 
 from itertools import pairwise
@@ -18,7 +18,6 @@ from trilogue.actors.protocol.layout import Layouts, generation_of
 VACANT: Final = "nobody-"
 """Prefix of the store id of a vacancy: a placeholder `Replica` that a real store must replace."""
 type Identity = tuple[str, int]
-"""A store's UUID and incarnation."""
 
 
 class Replica(NamedTuple):
@@ -30,12 +29,10 @@ class Replica(NamedTuple):
 
     @property
     def identity(self) -> Identity:
-        """The store's UUID and incarnation."""
         return (self.store, self.incarnation)
 
     @property
     def key(self) -> str:
-        """The identity as a single string."""
         return f"{self.store}.{self.incarnation}"
 
 
@@ -47,8 +44,6 @@ class Range(NamedTuple):
 
 
 class PartitionRecord(NamedTuple):
-    """A partition's current writer and the location of its log."""
-
     epoch: int
     writer: str
     address: str
@@ -56,7 +51,6 @@ class PartitionRecord(NamedTuple):
 
 
 def record_key(partition: int) -> str:
-    """Return the partition's key in the register."""
     return f"partition/{partition}"
 
 

@@ -1,16 +1,15 @@
 """Decides how a store handles the APPEND, FENCE, JOIN and FILL requests of writers.
 
-``partition_state`` has the rules for a single partition's frames. Rules:
+``partition_state`` has the rules for a single partition's frames.
 
-1. A store obeys only the writer that it is fenced to. It accepts a fence with a higher epoch, or a repetition of its current
-   fence. A JOIN, which asks the store to become a replica, also acts as a fence. A writer numbers its JOINs. The store applies
-   each number once, and refuses a number below the latest.
-2. If a writer resends a frame that the store already has, the store confirms it.
-3. A store confirms frames, and responds to FENCE, JOIN or FILL, only when all earlier journal writes are on disk
-   (`after_sync`).
-4. A frame's `committed_upto` marks only that frame's own predecessors as committed, not other frames with the same indexes.
-5. A store that has lost data is uncertain of what it held until the next JOIN. If an uncertain store lacks a frame, that does
-   not prove that it never had the frame (BookKeeper BP-46, #2908; ``partition_state``, rule 8).
+- A store obeys only the writer that it is fenced to. It accepts a fence with a higher epoch, or a repetition of its current
+  fence. A JOIN, which asks the store to become a replica, also acts as a fence. A writer numbers its JOINs. The store applies
+  each number once, and refuses a number below the latest.
+- If a writer resends a frame that the store already has, the store confirms it.
+- A store confirms frames, and responds to FENCE, JOIN or FILL, only when all earlier journal writes are on disk (`after_sync`).
+- A frame's `committed_upto` marks only that frame's own predecessors as committed, not other frames with the same indexes.
+- A store that has lost data is uncertain of what it held until the next JOIN. If an uncertain store lacks a frame, that does
+  not prove that it never had the frame (BookKeeper BP-46, #2908; ``partition_state``, *uncertainty*).
 """
 
 from collections.abc import Iterable
@@ -19,9 +18,9 @@ from typing import Any, NamedTuple
 from trilogue import wire
 from trilogue.actors.protocol.errors import ProtocolError
 from trilogue.actors.protocol.format.compacted_frame import header_of
+from trilogue.actors.protocol.format.folds import Link, clipped
 from trilogue.actors.protocol.format.frames import VERSION, Header, decode_frame
 from trilogue.actors.protocol.format.refusals import Code
-from trilogue.actors.protocol.format.spans import Link, clipped
 from trilogue.actors.protocol.invariants import require
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.storage.partition_state import Fence, Interval, PartitionState
@@ -39,8 +38,6 @@ class WriteFrame(NamedTuple):
 
 
 class WriteFence(NamedTuple):
-    """Append the fence to the journal."""
-
     partition: int
     fence: Fence
 
@@ -100,7 +97,6 @@ class StoreState:
         return self._join(event) if isinstance(event, wire.Join) else self._fill(event)
 
     def partition(self, partition: int) -> PartitionState:
-        """Return the partition's state, creating it on first use."""
         state = self.partitions.get(partition)
         if state is None:
             state = self.partitions[partition] = PartitionState(certain=not self._is_uncertain)
@@ -240,7 +236,6 @@ class StoreState:
         return state.join(number, first, prev_crc, intervals)
 
     def replay_fill(self, header: Header) -> None:
-        """Replay a backfilled frame."""
         taken = self.partition(header.partition).fill(header)
         require(taken, "frame {} was backfilled but was not missing", header.index)
 
@@ -251,5 +246,4 @@ class StoreState:
             state.doubt()
 
     def fences(self) -> Iterable[tuple[int, Fence]]:
-        """Return (partition, current fence) for every fenced partition."""
         return ((partition, state.fence) for partition, state in self.partitions.items() if state.fence.epoch)

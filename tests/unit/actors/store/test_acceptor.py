@@ -1,4 +1,4 @@
-"""An acceptor's votes survive a crash, and a damaged acceptor never votes (G2, G11)."""
+"""An acceptor's votes survive a crash, and a damaged acceptor never votes."""
 
 import asyncio
 import shutil
@@ -16,7 +16,7 @@ from trilogue.actors.net.connection import Refused
 from trilogue.actors.protocol.errors import Corrupt, DirectoryUnusable, NewerFormat, ProtocolError, WrongCluster
 from trilogue.actors.protocol.format.refusals import Code
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
-from trilogue.actors.protocol.register.voter_set import ERA
+from trilogue.actors.protocol.register.votes import ERA
 from trilogue.actors.runtime.sqlite import open_sqlite
 from trilogue.actors.store import acceptor as acceptors
 from trilogue.actors.store.acceptor import FILE, Acceptor

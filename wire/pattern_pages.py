@@ -2,7 +2,7 @@
 
 from collections.abc import Sequence
 
-from msgspec import Struct
+from msgspec import Raw, Struct
 
 from trilogue.wire.batches import ReaderBatch
 from trilogue.wire.messages import Count, Ordinal
@@ -37,3 +37,14 @@ type PageEntry = tuple[int, int | list[int], ReaderBatch | RemovedMessages | Pag
 """The `LogPosition` before an item, and the item. If other messages lie between a batch's rows, each has its own `passed`."""
 type PatternPageFields = tuple[list[PageEntry], _LogPosition, _ChangePosition | None]
 """The entries in the order of the log, and the position after them."""
+
+
+class PackedPage(Struct, array_like=True):
+    """`PatternPageFields` whose entries are not decoded yet, so that a reader can first request the next page."""
+
+    entries: Raw
+    end: _LogPosition
+    changes: _ChangePosition | None
+
+    def __post_init__(self) -> None:
+        self.entries = self.entries.copy()  # The connection reuses its buffer.

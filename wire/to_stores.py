@@ -8,7 +8,7 @@ from msgspec import Meta, structs
 
 from trilogue.wire.batches import ReaderBatch
 from trilogue.wire.messages import Count, Message, Ordinal, Positive, Request, Right
-from trilogue.wire.pattern_pages import PageQueryFields, PatternPageFields
+from trilogue.wire.pattern_pages import PackedPage, PageQueryFields
 from trilogue.wire.to_session_actors import HistoryPage
 
 RELEASE_BASE: Final = (1, 1)
@@ -344,7 +344,7 @@ class Origin(LogRead[tuple[int, list[int]]], tag=120):
     right = Right.READ_SOME
 
 
-class Scan(LogRead[PatternPageFields], tag=119):
+class Scan(LogRead[PackedPage], tag=119):
     """Returns a page as FOLLOW does, from the frames up to `last` (``pattern_scan``)."""
 
     right = Right.READ_SOME

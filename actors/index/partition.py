@@ -581,25 +581,28 @@ class PartitionIndex:
                 floor = max(floor, upto)
         return before, floor
 
-    def maybe_revised(self, frame: int, sessions: set[str]) -> set[str]:
+    def maybe_revised(self, frame: int, among: Iterable[str]) -> set[str]:
         """Return at least those of the sessions that have a removed or an edited message in this frame."""
         floor, expiries = self.watermarks
-        if frame <= floor or not sessions:
-            return sessions
-        found: set[str] = set()
-        for pattern in {rule.pattern for rules in expiries for rule in rules if frame <= rule.upto}:
-            found.update(filter(matcher((pattern,)), sessions))
-        for memory in self.memories:
-            found.update(memory.trims.keys() & sessions, memory.edits.keys() & sessions)
+        if frame <= floor:
+            return {*among}
         disk_index = self._disk_index
         later = {*disk_index.segments_of(self.partition, frame - 1)}  # Earlier records cannot affect the frame.
+        patterns = {rule.pattern for rules in expiries for rule in rules if frame <= rule.upto}
+        in_memory = [revised for memory in self.memories for revised in (memory.trims, memory.edits) if revised]
+        on_disk = [(table, one) for table in ("trims", "edits") for one in later & {*disk_index.filled(table, self.partition)}]
+        found: set[str] = set()
+        if not (patterns or in_memory or on_disk) or not (sessions := {*among}):
+            return found
+        for pattern in patterns:
+            found.update(filter(matcher((pattern,)), sessions))
+        found.update(*[revised.keys() & sessions for revised in in_memory])
         room = LISTED_PER_SESSION_MAX * len(sessions)
-        for table in ("trims", "edits"):
-            for segment in later.intersection(disk_index.filled(table, self.partition)):
-                names = [*islice(disk_index.names_in(table, segment, min(sessions), just_after(max(sessions))), room)]
-                if not (room := room - len(names)):
-                    return sessions
-                found.update(sessions.intersection(names))
+        for table, segment in on_disk:
+            names = [*islice(disk_index.names_in(table, segment, min(sessions), just_after(max(sessions))), room)]
+            if not (room := room - len(names)):
+                return sessions
+            found.update(sessions.intersection(names))
         return found
 
     def first_available(self, session: str) -> int:

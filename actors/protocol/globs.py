@@ -42,13 +42,12 @@ class Globs(NamedTuple):
     is_costly: bool
     prefixes: tuple[str, ...] = ()  # Some of the texts with which only matching names begin.
 
-    def matching(self, names: set[str]) -> set[str]:
-        """Return the names that match. If they share one of the prefixes, that takes a fifth of the time."""
-        if self.prefixes and names:
-            lowest, highest = min(names), max(names)
-            if any(lowest.startswith(one) and highest.startswith(one) for one in self.prefixes):
-                return names
-        return {*filter(self.matches, names)}
+    def share_prefix(self, names: Sequence[str]) -> bool:
+        """Return True only if all names match. This finds a common prefix, in a tenth of the time that `matches` takes."""
+        if (prefix := next(filter(names[0].startswith, self.prefixes), None)) is None:
+            return False
+        joined = "\0".join(names)
+        return joined.count("\0") == len(names) - 1 == joined.count(f"\0{prefix}")
 
 
 def matcher(patterns: tuple[str, ...]) -> Predicate:

@@ -113,13 +113,12 @@ class PatternScan:
                 break
         return builder.page
 
-    def revised_sessions(self, frame: int, sessions: set[str]) -> set[str]:
+    def revised_sessions(self, frame: int, sessions: Iterable[str]) -> set[str]:
         def is_revised(session: str) -> bool:
             before, floor = self._removed(session)
             return before > 1 or frame <= floor or self._last_edited(session) > 0
 
-        suspects = self._index.maybe_revised(frame, sessions)
-        return {*filter(is_revised, suspects)} if suspects else suspects
+        return {*filter(is_revised, self._index.maybe_revised(frame, sessions))}
 
     def revised_seqs(self, frame: int, session: str, first: int, last: int) -> tuple[int, Collection[int]]:
         before, floor = self._removed(session)

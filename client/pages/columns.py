@@ -1,5 +1,6 @@
 """The columns of a table of messages. Imported on first use, because Arrow is slow to load."""
 
+import struct
 from collections.abc import Sequence
 from itertools import chain
 from typing import Any, Final
@@ -8,6 +9,7 @@ import msgspec
 import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
+from msgspec.structs import astuple
 
 from trilogue.actors.net.framing import array_head
 from trilogue.actors.protocol.format.records import ERASED
@@ -36,42 +38,66 @@ INT64_MAX: Final = 2**63 - 1
 MAPS_AT_ONCE: Final = 64
 """Python reuses the memory of so many dicts, which halves their cost."""
 
+_POOL: Final = pa.system_memory_pool()
+"""It reuses what the program has freed. Arrow's default pool takes fresh huge pages, which the kernel must first clear."""
 _EMPTY_MAP: Final = msgspec.msgpack.encode({})
 _decode_maps: Final = msgspec.msgpack.Decoder(list[dict[str, str]]).decode
 
 
-def table_of(batch: ReaderBatch) -> pa.Table:
-    """Implement `MessagePage.table`."""
-    rows = len(batch)
+def table_of(batches: Sequence[ReaderBatch]) -> pa.Table:
+    """Implement `MessagePage.table`. An item that a batch's rows share is converted once, and repeated by Arrow or NumPy."""
+    sessions, senders, origins, ns, seqs, stored_at_us, sent_at_us, bodies, _, headers, edits = zip(
+        *map(astuple, batches), strict=True
+    )
+    sizes = [*map(len, bodies)]
+    owners = np.repeat(np.arange(len(sizes)), sizes)  # For each row, the number of its batch.
+    ranks = np.arange(rows := len(owners)) - (np.cumsum(sizes) - sizes)[owners]  # And its number within that batch.
 
-    def texts(column: str | list[str]) -> pa.Array:
-        return pa.repeat(pa.scalar(column, pa.string()), rows) if isinstance(column, str) else pa.array(column, pa.string())
+    def texts(parts: Sequence[Any]) -> pa.Array:
+        if list in map(type, parts):
+            return pa.array(_listed(parts, sizes), pa.string(), memory_pool=_POOL)
+        return pc.take(pa.array(parts, pa.string()), owners, memory_pool=_POOL)
 
-    def numbers(column: int | list[int]) -> Any:
-        return np.arange(column, column + rows, dtype=np.int64) if isinstance(column, int) else pa.array(column, pa.int64())
+    def numbers(parts: Sequence[Any], *, counts_up: bool = False) -> Any:
+        if list not in map(type, parts):
+            return _int64s(parts)[owners] + ranks if counts_up else _int64s(parts)[owners]
+        values = _int64s(_listed(parts, sizes))
+        return values + ranks * np.array([type(part) is not list for part in parts])[owners] if counts_up else values
 
-    def times(column: int | list[int]) -> pa.Array:
-        if isinstance(column, int):
-            return pa.array(np.full(rows, min(column, INT64_MAX), np.int64)).view(_TIME)
-        try:
-            return pa.array(column, pa.int64()).view(_TIME)
-        except OverflowError:  # A sender chooses its own times.
-            return times([min(time_us, INT64_MAX) for time_us in column])
-
-    senders = texts(batch.senders)
-    is_erased = np.array(batch.listed(batch.edits)) == ERASED if batch.edits else None
+    names = texts(senders)
     columns = [
-        texts(batch.sessions),
-        numbers(batch.seqs),
-        senders,
-        pc.binary_join_element_wise(senders, texts(batch.origins), ""),
-        numbers(batch.ns),
-        times(batch.sent_at_us),
-        times(batch.stored_at_us),
-        pa.array(batch.bodies, pa.binary(), mask=is_erased),
-        headers_column(rows, batch.headers or ()),
+        texts(sessions),
+        numbers(seqs, counts_up=True),
+        names,
+        pc.binary_join_element_wise(names, texts(origins), "", memory_pool=_POOL),
+        numbers(ns, counts_up=True),
+        pa.array(numbers(sent_at_us), _TIME),
+        pa.array(numbers(stored_at_us), _TIME),
+        _binaries(_listed(bodies, sizes), numbers(edits) != ERASED if any(edits) else None),
+        headers_column(rows, _listed([part or b"" for part in headers], sizes) if any(headers) else ()),
     ]
     return pa.table(columns, schema=PLAIN_SCHEMA)
+
+
+def _listed(parts: Sequence[Any], sizes: Sequence[int]) -> list[Any]:
+    listed: list[Any] = []
+    for part, size in zip(parts, sizes, strict=True):
+        listed += part if type(part) is list else [part] * size
+    return listed
+
+
+def _int64s(values: Sequence[int]) -> Any:
+    try:
+        return np.frombuffer(struct.pack(f"{len(values)}q", *values), np.int64)  # Three times as fast as NumPy or Arrow.
+    except struct.error:  # A sender chooses its own times.
+        return np.array([min(value, INT64_MAX) for value in values], np.int64)
+
+
+def _binaries(values: list[bytes], is_valid: Any) -> pa.Array:
+    """Unlike `pa.array`, this allocates the data once."""
+    offsets = pa.array(np.cumsum(_int64s([0, *map(len, values)]))).cast(pa.int32())
+    validity = None if is_valid is None else pa.array(is_valid).buffers()[1]
+    return pa.Array.from_buffers(pa.binary(), len(values), [validity, offsets.buffers()[1], pa.py_buffer(b"".join(values))])
 
 
 def headers_column(rows: int, packed: Sequence[bytes] = ()) -> pa.Array:

@@ -20,14 +20,15 @@ _new: Any = tuple.__new__
 class MessagePage:
     """The messages of some batches, which must have passed `Batch.check`. Neither form takes a Python call for a message."""
 
-    __slots__ = ("_batch",)
+    __slots__ = ("_batches",)
 
     def __init__(self, batches: Sequence[ReaderBatch]) -> None:
-        self._batch = concatenated(batches) if batches else None
+        self._batches = batches
 
     def messages(self) -> list[Message]:
-        if (batch := self._batch) is None:
+        if not self._batches:
             return []
+        batch = concatenated(self._batches)
         sessions, senders, sender_ids, ns, seqs = batch.sessions, batch.senders, batch.sender_ids, batch.ns, batch.seqs
         sent_at_us, stored_at_us, headers, edits = batch.sent_at_us, batch.stored_at_us, batch.headers, batch.edits
         rows = zip(
@@ -61,4 +62,4 @@ class MessagePage:
         """Return a table with `PLAIN_SCHEMA`."""
         from trilogue.client.pages.columns import PLAIN_SCHEMA, table_of  # Arrow is slow to load.
 
-        return PLAIN_SCHEMA.empty_table() if self._batch is None else table_of(self._batch)
+        return table_of(self._batches) if self._batches else PLAIN_SCHEMA.empty_table()

@@ -24,9 +24,13 @@ _ADVICE: Final = "catch this error, and continue with the same reader"
 
 
 class Stretch(NamedTuple):
-    """Messages that follow the position `start`. `places` has the `LogPosition.passed` before each."""
+    """Rows of a batch, from the row `first` on, that follow the position `start`.
+
+    `places` has the `LogPosition.passed` before each.
+    """
 
     batch: ReaderBatch
+    first: int
     start: Position
     places: Sequence[int]
 
@@ -34,7 +38,8 @@ class Stretch(NamedTuple):
         """Return a step for each message. The last one moves to `end`."""
         frame, _, *changes = self.start
         positions = [*zip(repeat(frame), self.places[1:], *map(repeat, changes)), end]
-        return [*zip(repeat(lane), positions, MessagePage([self.batch]).messages())]
+        rows = self.batch.part(self.first, self.first + len(self.places))
+        return [*zip(repeat(lane), positions, MessagePage([rows]).messages())]
 
 
 type Step = tuple[int, Position, Stretch | Message | HistoryTrimmed | None]
@@ -55,8 +60,7 @@ def steps_of(lane: int, page: PatternPage) -> list[Step]:
             places, start = item.numbers(passed), (frame, 0, *changes)
             for first in range(0, len(places), BATCH_MESSAGES):
                 own = places[first : first + BATCH_MESSAGES]
-                stretch = Stretch(item.part(first, first + BATCH_MESSAGES), start, own)
-                steps.append((lane, (frame, own[-1] + 1, *changes), stretch))
+                steps.append((lane, (frame, own[-1] + 1, *changes), Stretch(item, first, start, own)))
             continue
         assert isinstance(passed, int)
         if isinstance(item, RemovedMessages):
@@ -66,7 +70,7 @@ def steps_of(lane: int, page: PatternPage) -> list[Step]:
         if isinstance(item.item, RemovedMessages):
             _add_gap(steps, lane, position, item.item)
         else:
-            steps.append((lane, position, Stretch(item.item, position, [passed])))
+            steps.append((lane, position, Stretch(item.item, 0, position, [passed])))
     # The last step also moves to the end of the page.
     steps[-1:] = [(lane, position_of(page.end, page.changes), steps[-1][-1] if steps else None)]
     return steps
@@ -85,35 +89,38 @@ type Convert[Result] = Callable[[Sequence[Step]], tuple[Result, int]]
 """Takes steps, the last one first. Returns some of the messages before the next gap, and the number of their steps."""
 
 
-def _next_items(steps: Sequence[Step], enough: float) -> tuple[list[Message], list[ReaderBatch]]:
-    """Return what remains of a stretch that has become single steps, and the batches after it."""
+def _next_items(steps: Sequence[Step], enough: float) -> tuple[list[Message], list[ReaderBatch], int]:
+    """Return what remains of a stretch that has become single steps, the batches after it, and the number of their steps."""
     messages: list[Message] = []
-    batches: list[ReaderBatch] = []
+    parts: list[tuple[ReaderBatch, int, int]] = []
+    stretches = 0
     for _, _, item in reversed(steps):
         if isinstance(item, Stretch):
-            batches.append(item.batch)
+            first = parts.pop()[1] if parts and item.first else item.first  # A batch's stretches are joined again.
+            parts.append((item.batch, first, item.first + len(item.places)))
+            stretches += 1
             if (enough := enough - len(item.places)) <= 0:
                 break
         elif isinstance(item, Message):
             messages.append(item)
         else:
             break
-    return messages, batches
+    return messages, [batch.part(first, stop) for batch, first, stop in parts], len(messages) + stretches
 
 
 def messages_in(steps: Sequence[Step]) -> tuple[list[Message], int]:
     """A `Convert` that returns the first messages as a list."""
-    messages, batches = _next_items(steps, BATCH_MESSAGES)
-    return messages + MessagePage(batches).messages(), len(messages) + len(batches)
+    messages, batches, used = _next_items(steps, BATCH_MESSAGES)
+    return messages + MessagePage(batches).messages(), used
 
 
 def table_in(steps: Sequence[Step]) -> tuple[pa.Table, int]:
     """A `Convert` that returns all messages as a table."""
     from trilogue.client.calls.call_column import CALL_FIELD, calls_of  # Arrow is slow to load.
 
-    messages, batches = _next_items(steps, math.inf)
+    messages, batches, used = _next_items(steps, math.inf)
     table = MessagePage([*map(_batch_of, messages), *batches]).table()
-    return table.append_column(CALL_FIELD, calls_of(table)), len(messages) + len(batches)
+    return table.append_column(CALL_FIELD, calls_of(table)), used
 
 
 def _batch_of(message: Message) -> ReaderBatch:

@@ -14,7 +14,9 @@ from collections.abc import AsyncGenerator, Iterable, Iterator, Mapping, Sequenc
 from contextlib import aclosing
 from itertools import islice
 from operator import itemgetter
-from typing import Any, NamedTuple, cast
+from typing import Any, Final, NamedTuple, cast
+
+from msgspec import msgpack
 
 from trilogue import wire
 from trilogue.actors.protocol.delivery.pattern_changes import ChangePosition
@@ -36,6 +38,11 @@ from trilogue.client.connection.links import Links
 from trilogue.client.reading.bulk import BulkReader
 from trilogue.client.reading.cursors import NOW, START, SavedPosition
 from trilogue.client.reading.marks import PartitionMarks
+
+SENDING_TURNS: Final = 4
+"""The iterations of the event loop that a request to a store needs to leave, once the stores are known."""
+
+_decode_entries: Final = msgpack.Decoder(list[wire.PageEntry]).decode
 
 
 class PatternPage(NamedTuple):
@@ -130,6 +137,13 @@ def _page_of(response: wire.PatternPageFields) -> PatternPage:
     return PatternPage(entries, LogPosition(*end), NO_MARK, changes and ChangePosition(*changes))
 
 
+def _unpacked(page: wire.PackedPage) -> PatternPage:
+    try:
+        return _page_of((_decode_entries(page.entries), page.end, page.changes))
+    except ValueError as error:
+        raise ProtocolError(f"a page of a pattern is malformed: {error}") from None
+
+
 class PatternSource:
     """Reads one log in pages of about `size_bytes`. Its calls raise `Unavailable` if it does not respond, or `Divided`."""
 
@@ -190,11 +204,6 @@ class PatternSource:
             known = max(known, await find(frame, last_mark))
         return MarkedSpan(span, known, last_mark)
 
-    async def marked(self, page: PatternPage, last_mark: Mark) -> PatternPage:
-        """Return a store's page with its mark. `last_mark` must vouch for the page, and be older than the request for it."""
-        frame = page.end.last_frame_read if page.changes is None else None
-        return page._replace(mark=await self.marks.at(frame, last_mark))
-
     async def origin(self) -> LogOrigin:
         """Return how much of the partition retention has removed."""
         stores = self._bulk.stores_of(self._log, self._host)
@@ -204,22 +213,29 @@ class PatternSource:
         """Read the frames of `span` from a store, and yield their pages without marks."""
         position, changes = span.start, span.changes
         while position.frame < span.last:
-            page = await self._scan(self._query(position, changes), span.last, span.baseline)
+            page = _unpacked(await self._scan(self._query(position, changes), span.last, span.baseline))
             position, changes = page.end, page.changes
             yield page
 
     async def stored_pages(self, span: LogSpan, last_mark: Mark) -> AsyncGenerator[PatternPage]:
         """Read the frames of `span` from a store, and yield at least one page. `last_mark` must vouch for `span.last`."""
 
-        def request(position: LogPosition, changes: ChangePosition | None) -> asyncio.Task[PatternPage]:
+        def request(position: LogPosition, changes: ChangePosition | None) -> asyncio.Task[wire.PackedPage]:
             return asyncio.ensure_future(self._scan(self._query(position, changes), span.last, span.baseline))
 
         coming = [request(span.start, span.changes)]
         try:
             while coming:
                 page = await coming[0]
-                coming = [request(page.end, page.changes)] if page.end.frame < span.last else []
-                yield await self.marked(page, last_mark)
+                end, changes = LogPosition(*page.end), page.changes and ChangePosition(*page.changes)
+                coming = [request(end, changes)] if end.frame < span.last else []
+                # The next request must leave before this page keeps the loop busy. Its lookup of the stores goes ahead of
+                # the request for the mark, so it has ended when the mark arrives.
+                await asyncio.sleep(0)
+                mark = await self.marks.at(end.last_frame_read if changes is None else None, last_mark)
+                for _ in range(SENDING_TURNS if coming else 0):
+                    await asyncio.sleep(0)
+                yield _unpacked(page)._replace(mark=mark)
         finally:
             await cancel_and_wait(coming)
 
@@ -245,10 +261,10 @@ class PatternSource:
             async for stored in pages:
                 yield stored
 
-    async def _scan(self, query: PageQuery, last: int, baseline: Sequence[int]) -> PatternPage:
+    async def _scan(self, query: PageQuery, last: int, baseline: Sequence[int]) -> wire.PackedPage:
         # The stores are looked up for each page, so that the page reflects every edit and trim committed until now.
         stores = self._bulk.stores_of(self._log, self._host)
-        return await stores.ask(_page_of, wire.Scan(query, last, baseline))
+        return await stores.get(wire.Scan(query, last, baseline))
 
 
 def sources_in(links: Links, bulk: BulkReader, layout: Layout, filters: Filters, size_bytes: int) -> list[PatternSource]:

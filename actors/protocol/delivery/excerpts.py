@@ -52,9 +52,9 @@ cached_slot_of: Final = lru_cache(CACHED_SLOTS_MAX)(slot_of)
 
 
 class _PackedBatch(Struct, array_like=True, tag=BATCH, gc=False):
-    """A `Batch` whose columns, except the first, are views of the packed bytes."""
+    """A `Batch` whose columns are views of the packed bytes."""
 
-    sessions: str | list[str]
+    sessions: Raw
     senders: Raw
     origins: Raw
     ns: Raw
@@ -67,7 +67,8 @@ class _PackedBatch(Struct, array_like=True, tag=BATCH, gc=False):
 
 
 _split: Final = msgpack.Decoder(list[Raw]).decode
-_decode_sessions: Final = msgpack.Decoder(_PackedBatch).decode
+_decode_columns: Final = msgpack.Decoder(_PackedBatch).decode
+_decode_sessions: Final = msgpack.Decoder(str | list[str]).decode
 _decode_batch: Final = msgpack.Decoder(ReaderBatch).decode
 
 
@@ -82,9 +83,10 @@ class PlacedBatch:
         self.sessions: list[str]
         if isinstance(batch, Raw):
             self._record = batch
-            self.sent = packed = _decode_sessions(batch)
+            self.sent = packed = _decode_columns(batch)
             packed.keys = _NIL
-            self.sessions = [names] * len(_split(packed.bodies)) if isinstance(names := packed.sessions, str) else names
+            names = _decode_sessions(packed.sessions)
+            self.sessions = [names] * len(_split(packed.bodies)) if isinstance(names, str) else names
             size_bytes = len(batch)
         else:
             self.sent, self.sessions = batch, batch.listed(batch.sessions)
@@ -145,7 +147,8 @@ class Excerpt:
                 self.messages += len(record[BODIES])
 
     def _add_block(self, block: PlacedBatch) -> None:
-        if any(map("".join(block.sessions).__contains__, HIDDEN)):  # This is much faster than a look at each name.
+        joined = "".join(block.sessions)  # This is much faster than a look at each name, and one character is found fastest.
+        if any(prefix[0] in joined and prefix in joined for prefix in HIDDEN):
             if not (rows := [row for row, session in enumerate(block.sessions) if not session.startswith(HIDDEN)]):
                 return
             block = block.take(rows)

@@ -16,7 +16,7 @@ Every page advances the reader's position, unless the reader is at the end of th
 from bisect import bisect_left
 from collections.abc import Callable, Collection, Iterable, Sequence
 from functools import cached_property, lru_cache
-from itertools import groupby
+from itertools import chain, groupby
 from operator import itemgetter
 from typing import Any, Final, NamedTuple, Protocol
 
@@ -113,7 +113,7 @@ class PageQuery(NamedTuple):
 class Revisions(Protocol):
     """What has happened to the messages of a frame since they were stored."""
 
-    def revised_sessions(self, frame: int, sessions: set[str]) -> set[str]:
+    def revised_sessions(self, frame: int, sessions: Iterable[str]) -> set[str]:
         """Return at least those of the sessions that have an edited or a removed message in the frame."""
 
     def revised_seqs(self, frame: int, session: str, first: int, last: int) -> tuple[int, Collection[int]]:
@@ -154,7 +154,7 @@ def gap_of(session: str, first_seq: int, messages: int, first_available: int, st
 
 def _without_revised(blocks: list[PlacedBatch], frame: int, revisions: Revisions) -> tuple[list[PlacedBatch], list[_Single]]:
     """Return the blocks without their edited and removed rows, and the runs of those rows."""
-    suspects = revisions.revised_sessions(frame, set[str]().union(*[block.sessions for block in blocks]))
+    suspects = revisions.revised_sessions(frame, chain.from_iterable(block.sessions for block in blocks))
     firsts: dict[str, int] = {}
     lasts: dict[str, int] = {}
     for block in blocks if suspects else ():
@@ -227,7 +227,7 @@ class PageBuilder:
 
     def _passing(self, sessions: set[str]) -> set[str]:
         for one in self._globs:
-            sessions = one.matching(sessions)
+            sessions = {*filter(one.matches, sessions)}
         if self._query.slots is not None:
             first, end = self._query.slots
             sessions = {session for session in sessions if first <= cached_slot_of(session) < end}
@@ -261,7 +261,8 @@ class PageBuilder:
     def _select(self, excerpt: Excerpt) -> tuple[list[PlacedBatch], int | None]:
         """Return the rows after the position that pass the filters, and the place at which room or time ran out, if any."""
         skip, slots = self.position.passed, self._query.slots
-        blocks = excerpt.blocks_in(*slots) if slots and excerpt.messages >= SORTED_MESSAGES_MIN else excerpt.blocks
+        is_sorted = excerpt.messages >= SORTED_MESSAGES_MIN
+        blocks = excerpt.blocks_in(*slots) if slots and is_sorted else excerpt.blocks
         if skip:
             blocks = (block.part(bisect_left(block.places, skip)) for block in blocks if block.places[-1] >= skip)
         if excerpt.blocks and self._is_costly:
@@ -272,11 +273,17 @@ class PageBuilder:
         for number, block in enumerate(blocks):
             if number and (room_bytes <= 0 or not self.has_time()):
                 return selected, block.places[0]
-            if passing := self._passing(distinct := {*block.sessions}):
-                is_whole = len(passing) == len(distinct)
-                selected.append(block if is_whole else block.take(rows_where(map(passing.__contains__, block.sessions))))
-                room_bytes -= selected[-1].size_bytes
+            if (rows := self._passing_rows(block, is_in_slots=is_sorted or not slots)) is not None:
+                selected.append(rows)
+                room_bytes -= rows.size_bytes
         return selected, None
+
+    def _passing_rows(self, block: PlacedBatch, *, is_in_slots: bool) -> PlacedBatch | None:
+        if is_in_slots and all(one.share_prefix(block.sessions) for one in self._globs):
+            return block
+        if len(passing := self._passing(distinct := {*block.sessions})) == len(distinct):
+            return block
+        return block.take(rows_where(map(passing.__contains__, block.sessions))) if passing else None
 
     def _add_blocks(self, blocks: Iterable[PlacedBatch]) -> int | None:
         """Add as many rows as fit, and at least one to an empty page. Return the place of the first other row, if any."""

@@ -86,7 +86,7 @@ class World:
     # As `Revisions`, the world suspects random messages, and returns only a part of each.
 
     def revised_sessions(self, _, sessions):
-        return {name for name in sorted(sessions) if self.random.random() < 0.4}
+        return {name for name in sorted({*sessions}) if self.random.random() < 0.4}
 
     def revised_seqs(self, _, session, first, last):
         return self.random.choice((0, first + 1)), {seq for seq in range(first, last + 1) if self.random.random() < 0.4}

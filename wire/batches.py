@@ -10,7 +10,7 @@ and a lone message takes no more bytes than its fields.
 """
 
 from collections.abc import Iterable, Iterator, Sequence
-from itertools import chain, count, repeat
+from itertools import accumulate, count, repeat
 from operator import itemgetter
 from typing import Any, Final, Self
 
@@ -174,11 +174,11 @@ def concatenated[Same: Batch](batches: Sequence[Same]) -> Same:
         _joined(sessions, sizes),
         _joined(senders, sizes),
         _joined(origins, sizes),
-        [*chain.from_iterable(map(Batch.numbers, batches, ns))],
-        [*chain.from_iterable(map(Batch.numbers, batches, seqs))],
+        _joined_numbers(ns, sizes),
+        _joined_numbers(seqs, sizes),
         _joined(stored_at_us, sizes),
         _joined(sent_at_us, sizes),
-        [*chain.from_iterable(bodies)],
+        _joined(bodies, sizes),
         _joined(keys, sizes),
         _joined([column or b"" for column in headers], sizes) or None,
         *map(_joined, more, repeat(sizes)),
@@ -191,6 +191,15 @@ def _joined(columns: Sequence[Any], sizes: Iterable[int]) -> Any:
     joined: list[Any] = []
     for column, size in zip(columns, sizes, strict=True):
         joined += column if type(column) is list else [column] * size
+    return joined
+
+
+def _joined_numbers(columns: Sequence[Any], sizes: Sequence[int]) -> Any:
+    if type(columns[0]) is not list and columns == (*accumulate(sizes[:-1], initial=columns[0]),):
+        return columns[0]
+    joined: list[int] = []
+    for column, size in zip(columns, sizes, strict=True):
+        joined += column if type(column) is list else range(column, column + size)
     return joined
 
 

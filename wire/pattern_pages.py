@@ -1,8 +1,9 @@
 """What a pattern reader asks for, and the pages that it gets from a SessionActor or a store (``delivery.pattern_pages``)."""
 
 from collections.abc import Sequence
+from typing import Annotated
 
-from msgspec import Raw, Struct
+from msgspec import Meta, Raw, Struct
 
 from trilogue.wire.batches import ReaderBatch
 from trilogue.wire.messages import Count, Ordinal
@@ -33,9 +34,16 @@ class PageChange(Struct, array_like=True, frozen=True, tag=2):
     stored_at_us: int
 
 
+class PageBlocks[Block](Struct, array_like=True, tag=3, gc=False):
+    """Stored blocks that together stand for one batch."""
+
+    blocks: Annotated[list[Block], Meta(min_length=1)]
+
+
 type PageEntry = tuple[int, int | list[int], ReaderBatch | RemovedMessages | PageChange]
 """The `LogPosition` before an item, and the item. If other messages lie between a batch's rows, each has its own `passed`."""
-type PatternPageFields = tuple[list[PageEntry], _LogPosition, _ChangePosition | None]
+type SentPageEntry = tuple[int, int | list[int], ReaderBatch | RemovedMessages | PageChange | PageBlocks[ReaderBatch]]
+type PatternPageFields = tuple[list[SentPageEntry], _LogPosition, _ChangePosition | None]
 """The entries in the order of the log, and the position after them."""
 
 

@@ -42,7 +42,7 @@ from trilogue.client.reading.marks import PartitionMarks
 SENDING_TURNS: Final = 4
 """The iterations of the event loop that a request to a store needs to leave, once the stores are known."""
 
-_decode_entries: Final = msgpack.Decoder(list[wire.PageEntry]).decode
+_decode_entries: Final = msgpack.Decoder(list[wire.SentPageEntry]).decode
 
 
 class PatternPage(NamedTuple):
@@ -125,13 +125,19 @@ def check_patterns(patterns: object) -> list[str]:
 
 
 def _page_of(response: wire.PatternPageFields) -> PatternPage:
-    entries, end, changes = response
+    sent, end, changes = response
+    entries: list[wire.PageEntry] = []
     try:
-        for _, passed, entry in entries:
-            if isinstance(item := entry.item if isinstance(entry, wire.PageChange) else entry, wire.ReaderBatch):
+        for frame, passed, entry in sent:
+            if isinstance(entry, wire.PageBlocks):
+                for block in entry.blocks:
+                    block.check()
+                entry = wire.concatenated(entry.blocks)
+            elif isinstance(item := entry.item if isinstance(entry, wire.PageChange) else entry, wire.ReaderBatch):
                 item.check()
             if not isinstance(passed, int) and not (isinstance(entry, wire.ReaderBatch) and len(passed) == len(entry)):
                 raise ValueError("a batch needs a place for each row")
+            entries.append((frame, passed, entry))
     except ValueError as error:
         raise ProtocolError(f"a page of a pattern is malformed: {error}") from None
     return PatternPage(entries, LogPosition(*end), NO_MARK, changes and ChangePosition(*changes))

@@ -1,5 +1,6 @@
 """Reads what servers return, for tests that have no client."""
 
+from itertools import count
 from typing import NamedTuple
 
 import msgpack
@@ -39,8 +40,9 @@ def rows_of(entries):
             session, first_seq, messages, first_available, _ = fields
             yield Row(frame, passed, session, first_seq, None, messages, first_available)
             continue
-        sessions, _, _, _, seqs, _, _, bodies, keys, *_ = fields
-        assert keys is None
-        for k, body in enumerate(bodies):
-            place, seq = (column[k] if isinstance(column, list) else column + k for column in (passed, seqs))
-            yield Row(frame, place, sessions[k] if isinstance(sessions, list) else sessions, seq, body)
+        places = iter(passed) if isinstance(passed, list) else count(passed)
+        for _, sessions, _, _, _, seqs, _, _, bodies, keys, *_ in fields[0] if kind == 3 else [[kind, *fields]]:
+            assert keys is None
+            for k, body in enumerate(bodies):
+                seq = seqs[k] if isinstance(seqs, list) else seqs + k
+                yield Row(frame, next(places), sessions[k] if isinstance(sessions, list) else sessions, seq, body)

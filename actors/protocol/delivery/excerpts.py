@@ -36,13 +36,15 @@ from trilogue.actors.protocol.format.records import (
     unpack_records,
 )
 from trilogue.actors.protocol.ids import HIDDEN, slot_of
-from trilogue.wire import BATCH, ROW_OVERHEAD_BYTES, Batch, ReaderBatch, concatenated
+from trilogue.wire import BATCH, ROW_OVERHEAD_BYTES, Batch, PageBlocks, ReaderBatch, concatenated
 
 MESSAGE_OVERHEAD_BYTES: Final = 128
 """What each message counts towards a page's size, besides its contents. A whole gap counts this once."""
 DECODED_ROW_BYTES: Final = 256
 """The memory of a decoded row's objects, beyond what it counts towards a page."""
 EXCERPT_OVERHEAD_BYTES: Final = 1024
+GROUP_BYTES: Final = 192 << 10
+"""Adjacent blocks are handled as one until they have this size, because a block may have only a few rows."""
 CACHED_BYTES_MAX: Final = 32 << 20
 CACHED_SLOTS_MAX: Final = 32_768
 
@@ -75,19 +77,20 @@ _decode_batch: Final = msgpack.Decoder(ReaderBatch).decode
 class PlacedBatch:
     """A batch with each row's session and place. `sent` is its form in a page, of which it takes `size_bytes`."""
 
-    __slots__ = ("_record", "places", "sent", "sessions", "size_bytes")
+    __slots__ = ("_blocks", "places", "sent", "sessions", "size_bytes")
 
-    def __init__(self, batch: ReaderBatch | Raw, places: Sequence[int] | int) -> None:
-        """`places` may be the first of consecutive ones."""
-        self.sent: ReaderBatch | _PackedBatch
+    def __init__(self, batch: ReaderBatch | list[Raw], places: Sequence[int] | int) -> None:
+        """`batch` may be packed blocks, and `places` the first of consecutive ones."""
+        self.sent: ReaderBatch | PageBlocks[_PackedBatch]
         self.sessions: list[str]
-        if isinstance(batch, Raw):
-            self._record = batch
-            self.sent = packed = _decode_columns(batch)
-            packed.keys = _NIL
-            names = _decode_sessions(packed.sessions)
-            self.sessions = [names] * len(_split(packed.bodies)) if isinstance(names, str) else names
-            size_bytes = len(batch)
+        if isinstance(batch, list):
+            self._blocks = batch
+            self.sent, self.sessions = PageBlocks([*map(_decode_columns, batch)]), []
+            for packed in self.sent.blocks:
+                packed.keys = _NIL
+                names = _decode_sessions(packed.sessions)
+                self.sessions += [names] * len(_split(packed.bodies)) if isinstance(names, str) else names
+            size_bytes = sum(map(len, batch))
         else:
             self.sent, self.sessions = batch, batch.listed(batch.sessions)
             size_bytes = batch.size_bytes - ROW_OVERHEAD_BYTES * len(self.sessions)
@@ -96,8 +99,8 @@ class PlacedBatch:
 
     @property
     def batch(self) -> ReaderBatch:
-        if isinstance(self.sent, _PackedBatch):
-            self.sent = _decode_batch(self._record)
+        if isinstance(self.sent, PageBlocks):
+            self.sent = concatenated([*map(_decode_batch, self._blocks)])
             self.sent.keys = None
         return self.sent
 
@@ -113,6 +116,26 @@ class PlacedBatch:
         return PlacedBatch(self.batch.take(rows), [*map(self.places.__getitem__, rows)])
 
 
+class _Group(list[Raw]):
+    """Adjacent packed blocks."""
+
+
+def _grouped(records: Iterable[Any]) -> Iterator[Any]:
+    """Yield the records, with the packed blocks in groups."""
+    group, size_bytes = _Group(), 0
+    for record in records:
+        if group and (size_bytes >= GROUP_BYTES or type(record) is not Raw):
+            yield group
+            group, size_bytes = _Group(), 0
+        if type(record) is Raw:
+            group.append(record)
+            size_bytes += len(record)
+        else:
+            yield record
+    if group:
+        yield group
+
+
 class Excerpt:
     """Built from packed blocks, batches, and the arrays of runs and of what remains of them, in the order of the log.
 
@@ -126,13 +149,13 @@ class Excerpt:
         self.messages = 0
         runs: list[Any] = []
         places: list[int] = []
-        for record in chain(records, [None]):
-            if record is None or isinstance(record, Raw | Batch):
+        for record in chain(_grouped(records), [None]):
+            if record is None or isinstance(record, _Group | Batch):
                 if runs:
                     self.blocks.append(PlacedBatch(ReaderBatch.of(batch_of(runs)), places))
                     runs, places = [], []
                 if record is not None:
-                    self._add_block(PlacedBatch(record if isinstance(record, Raw) else ReaderBatch.of(record), self.messages))
+                    self._add_block(PlacedBatch(ReaderBatch.of(record) if isinstance(record, Batch) else record, self.messages))
             elif record[KIND] == OMITTED:
                 self.messages += sum(Omitted._make(record).messages)
             elif record[SESSION].startswith(HIDDEN):

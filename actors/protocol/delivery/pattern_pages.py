@@ -5,8 +5,8 @@ So its meaning depends neither on the pattern nor on rights, and compaction does
 same positions.
 
 A page has the messages of the sessions that match each of the request's filters and lie in its hash slots. For example, with
-the pattern `a*` and a frame whose blocks have the sessions [a1, a2], [a3, b1, a4] and [b2], the page gets the first block as it
-is stored, the rows a3 and a4 with their places 2 and 4, and nothing of the last block. Only edited and removed messages are
+the pattern `a*` and a frame whose groups of blocks have the sessions [a1, a2], [a3, b1, a4] and [b2], the page gets the first
+as it is stored, the rows a3 and a4 with their places 2 and 4, and nothing of the last. Only edited and removed messages are
 handled one run at a time. Removed ones appear as a gap, in their place. If a reader asks for changes, a store's pages also have
 the edits and removals themselves (``pattern_changes``).
 
@@ -190,7 +190,7 @@ def _without_revised(blocks: list[PlacedBatch], frame: int, revisions: Revisions
 
 
 class PageBuilder:
-    """Collects one page, whose entries are `wire.PageEntry`. It ends early once `has_time` returns False."""
+    """Collects one page, whose entries are `wire.SentPageEntry`. It ends early once `has_time` returns False."""
 
     def __init__(self, query: PageQuery, has_time: Callable[[], bool]) -> None:
         self.position = query.position

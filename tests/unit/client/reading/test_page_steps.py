@@ -60,5 +60,14 @@ def test_each_position_lies_between_the_messages_that_were_taken_and_the_rest(se
 @pytest.mark.parametrize(("places", "seqs"), [(0, [1]), ([0], 1), ([0, 2, 4], 1)])
 def test_a_page_whose_columns_differ_in_length_is_refused(places, seqs):
     batch = wire.ReaderBatch("s", "ann", ORIGIN, 1, seqs, 1, 1, [b"a", b"b"])
-    with pytest.raises(ProtocolError):
-        pattern_source._page_of(([(0, places, batch)], (1, 0), None))
+    for item in batch, wire.PageBlocks([batch]):
+        with pytest.raises(ProtocolError):
+            pattern_source._page_of(([(0, places, item)], (1, 0), None))
+
+
+@pytest.mark.parametrize("second_n", [3, 7, [3, 9]])
+def test_a_group_of_blocks_becomes_one_batch(second_n):
+    blocks = [wire.ReaderBatch(name, "ann", ORIGIN, n, 1, 1, 1, [b"a", b"b"]) for name, n in (("s", 1), ("t", second_n))]
+    [(_, _, batch)] = pattern_source._page_of(([(0, 0, wire.PageBlocks(blocks))], (1, 0), None)).entries
+    later = second_n if isinstance(second_n, list) else [second_n, second_n + 1]
+    assert [(row[0], row[3], row[4]) for row in batch.rows()] == [*zip("sstt", [1, 2, *later], [1, 2, 1, 2], strict=True)]

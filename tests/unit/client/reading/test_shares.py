@@ -8,6 +8,7 @@ from collections import Counter, defaultdict
 import pytest
 
 from in_process_system import in_system
+from page_rows import rows_of
 from trilogue import HistoryTrimmed, InvalidRange, reshare
 from trilogue.client import UsageError
 from trilogue.client.reading import pattern_source
@@ -61,7 +62,7 @@ async def test_each_session_goes_whole_to_one_share_and_no_other_is_sent(system,
     assert all(owned)
     assert sum(map(len, owned)) == len(ORDERS)
     assert {name: seqs for one in owned for name, seqs in one.items()} == all_once(4)
-    assert sum(len(batch) for page in sent for *_, batch in page) == 4 * len(ORDERS)
+    assert sum(len([*rows_of(page)]) for page in sent) == 4 * len(ORDERS)
 
 
 @pytest.mark.sampled("core", every=2)

@@ -172,6 +172,28 @@ def test_workers_and_pattern_readers_get_the_same_runs_of_a_large_commit() -> No
     assert got == [(run.session, *run.bodies) for run in runs]
 
 
+@pytest.mark.parametrize("group_bytes", [1, 200, 10_000])
+@pytest.mark.parametrize(("pattern", "size_bytes"), [("a*", 1 << 20), ("a*", 600), ("a1*", 1 << 20), ("*", 1 << 20)])
+def test_a_group_of_blocks_gives_the_rows_of_each(group_bytes, pattern, size_bytes, monkeypatch):
+    monkeypatch.setattr(excerpts, "GROUP_BYTES", group_bytes)
+    names = [["a1", "a2"], ["a1", "a1"], ["a3"], ["a1\0a", "b"], ["a2", "a1", "a2"], ["a1", "c\0a1"]]
+    numbered = iter(range(99))
+    rows = [[(name, next(numbered)) for name in own] for own in names]
+    blocks = [
+        wire.Batch(
+            own, "ann", "/", 1, [k for _, k in pairs], 5, 5, [b"%d" % k for _, k in pairs], ["key"] * len(own)
+        ).shortest()
+        for own, pairs in zip(names, rows, strict=True)
+    ]
+    position, got = LogPosition(), []
+    while not position.frame:
+        builder = PageBuilder(PageQuery(position, [[pattern]], size_bytes), lambda: True)
+        builder.add(1, excerpts.Excerpt.of_frame(wire.encoder.encode(blocks)))
+        got += [(row.session, row.passed, row.seq, row.body) for row in rows_of(builder.entries)]
+        position = builder.position
+    assert got == [(name, k, k, b"%d" % k) for pairs in rows for name, k in pairs if name.startswith(pattern[:-1])]
+
+
 def test_a_frame_is_decoded_once_for_all_shares_while_it_is_among_the_last_used(monkeypatch):
     a, b, c = (pack_records([[RUN, name, SENDER_ID, 1, 1, 0, [0], [bytes(10_000)]]]) for name in "abc")
     cache = ExcerptCache(bytes_max=50_000)

@@ -2,17 +2,15 @@
 
 import struct
 from collections.abc import Sequence
-from itertools import chain
 from typing import Any, Final
 
-import msgspec
 import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 from msgspec.structs import astuple
 
-from trilogue.actors.net.framing import array_head
 from trilogue.actors.protocol.format.records import ERASED
+from trilogue.client.pages.packed_maps import map_column
 from trilogue.wire import ReaderBatch
 
 _NAME: Final = pa.dictionary(pa.int32(), pa.string())
@@ -35,13 +33,8 @@ PLAIN_SCHEMA: Final = pa.schema([one.with_type(pa.string()) if one.type == _NAME
 """`SCHEMA` without dictionaries. Those take 30 times as long to convert to Python, and Ray cannot join different ones."""
 
 INT64_MAX: Final = 2**63 - 1
-MAPS_AT_ONCE: Final = 64
-"""Python reuses the memory of so many dicts, which halves their cost."""
-
 _POOL: Final = pa.system_memory_pool()
 """It reuses what the program has freed. Arrow's default pool takes fresh huge pages, which the kernel must first clear."""
-_EMPTY_MAP: Final = msgspec.msgpack.encode({})
-_decode_maps: Final = msgspec.msgpack.Decoder(list[dict[str, str]]).decode
 
 
 def table_of(batches: Sequence[ReaderBatch]) -> pa.Table:
@@ -104,19 +97,7 @@ def headers_column(rows: int, packed: Sequence[bytes] = ()) -> pa.Array:
     """Return a column `headers`. `packed` has the packed headers of each row, or is empty if none has any."""
     if not packed:
         return pa.MapArray.from_arrays(np.zeros(rows + 1, np.int32), *[pa.array([], pa.string())] * 2)
-    indexes, distinct = (encoded := pa.array(packed, pa.binary()).dictionary_encode()).indices, encoded.dictionary
-    if len(distinct) < rows:
-        packed = distinct.to_pylist()
-    sizes, names, values = [0], list[str](), list[str]()
-    for at in range(0, len(packed), MAPS_AT_ONCE):
-        some = [one or _EMPTY_MAP for one in packed[at : at + MAPS_AT_ONCE]]
-        maps = _decode_maps(array_head(len(some)) + b"".join(some))
-        sizes += map(len, maps)
-        names += chain.from_iterable(maps)
-        values += chain.from_iterable(map(dict.values, maps))
-    ends = pc.cumulative_sum(pa.array(sizes, pa.int32()))
-    column = pa.MapArray.from_arrays(ends, pa.array(names, pa.string()), pa.array(values, pa.string()))
-    return column.take(indexes) if len(distinct) < rows else column
+    return map_column(packed)
 
 
 def with_headers_column(rows: pa.Table) -> pa.Table:

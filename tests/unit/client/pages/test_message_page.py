@@ -34,7 +34,9 @@ def generated(rng):
     stored, sent = column([7, 1_800_000_000_000_000]), column([0, -(1 << 63), 5, (1 << 64) - 1])
     edits = column([*EDITS]) if rng.random() < 0.3 else [0] * count
     bodies = [b"" if edit == ERASED else rng.randbytes(rng.choice([0, 1, 300])) for edit in edits]
-    headers = [{f"hé{k}": rng.choice(["", "v" * 40]) for k in range(pairs)} for pairs in column([0, 1, 2, 16])]
+    headers = [
+        {f"hé{k}": rng.choice(["", "v" * 31, "v" * 40, "ü" * 200]) for k in range(pairs)} for pairs in column([0, 1, 2, 15, 16])
+    ]
     packed = [msgpack.packb(one) if one else b"" for one in headers]
     packed = [with_import_mark(one) if rng.random() < 0.05 else one for one in packed]
     batch = wire.ReaderBatch(sessions, senders, origins, ns, seqs, stored, sent, bodies, None, packed, edits)

@@ -9,7 +9,7 @@
   such a gap, it also drops each frame that the store has since replaced. The caller must ensure that nothing dropped is still
   needed.
 - The last segment is never compacted, because it is still growing.
-- Emptied frames merge into a span (``protocol.format.spans``) if no control record and no other frame of their log lies between
+- Emptied frames merge into a span (``format.folds``) if no control record and no other frame of their log lies between
   them. So a replay passes through the same states, apart from those within the span.
 """
 
@@ -36,6 +36,7 @@ from trilogue.actors.journal.medium import Identity, Medium, SegmentDraft, Segme
 from trilogue.actors.journal.summary import intact_headers, record_at, records_in, summary_path
 from trilogue.actors.protocol.errors import Corrupt, ProtocolError
 from trilogue.actors.protocol.format.compacted_frame import FLAG_COMPACTED, encode_at_location, header_of, is_compacted
+from trilogue.actors.protocol.format.folds import Link, Span
 from trilogue.actors.protocol.format.frames import (
     ALIGNMENT,
     ANY_FRAME_BYTES,
@@ -43,7 +44,6 @@ from trilogue.actors.protocol.format.frames import (
     Header,
     decode_header,
 )
-from trilogue.actors.protocol.format.spans import Link, Span
 from trilogue.actors.protocol.invariants import require
 
 STEP_BYTES: Final = 256 * 1024
@@ -63,20 +63,15 @@ type AsSpan = Callable[[int, int, Position, bytes], Span | None]
 """(partition, index, position, compacted frame) -> the frame as a span, or None if it must not be merged."""
 
 type Record = tuple[int, Header, bytes]
-"""A record's offset, header and bytes."""
 
 
 class Moves:
-    """The new locations of a compacted segment's frames, by partition and in segment order.
-
-    They are kept in arrays, because a segment can have over 100,000 frames.
-    """
+    """The new locations of a compacted segment's frames, in segment order. They are in arrays: there can be over 100,000."""
 
     def __init__(self) -> None:
         self._rows: dict[int, tuple[array[int], ...]] = {}
 
     def add(self, partition: int, index: int, old_offset: int, offset: int, size: int) -> None:
-        """Record the move of one frame."""
         rows = self._rows.get(partition)
         if rows is None:
             rows = self._rows[partition] = array("Q"), array("Q"), array("Q"), array("I")
@@ -85,7 +80,6 @@ class Moves:
 
     @property
     def partitions(self) -> list[int]:
-        """The partitions with frames in the segment."""
         return list(self._rows)
 
     def of(self, partition: int) -> Iterator[tuple[int, int, int, int]]:
@@ -189,7 +183,6 @@ class Compaction:
             summary_path(self._medium.directory, self.number).unlink()  # The summary describes the old segment.
 
     def give_up(self) -> None:
-        """Discard the new segment."""
         if self._draft is not None:
             self._draft.discard()
 
@@ -236,16 +229,12 @@ class Compaction:
         return next((at for at, header in headers if self._belongs(at, header)), old.size)
 
     def _belongs(self, offset: int, header: Header) -> bool:
-        """Return True if the record belongs at `offset`.
-
-        A control record belongs there if it embeds that location. A frame belongs there if the store expects it at that offset.
-        """
+        """A control record belongs at the location that it embeds, and a frame at the offset where the store expects it."""
         if header.flags:
             return (header.count, header.index) == (self.number, offset)
         return self._is_held(header.partition, header.index, Position(self.number, offset, header.frame_bytes))
 
     def _copy(self, offset: int, header: Header, data: bytes) -> None:
-        """Write what is left of a record."""
         if header.flags in (0, FLAG_COMPACTED):
             self._copy_frame(Position(self.number, offset, len(data)), data, is_fill=False)
             return

@@ -341,7 +341,6 @@ class Scanner:
         self._lose(file.number, offset, behind, unread.what)
 
     def _next_record(self, file: SegmentReader, unread: _UnreadableRecord, end: int) -> int:
-        """Return the offset at which the scan resumes after damage."""
         if unread.header is not None:
             return min(unread.behind, end)
         found = self._intact_headers(file, unread.behind)
@@ -373,10 +372,7 @@ class Scanner:
         return False
 
     def _intact_headers(self, file: SegmentReader, offset: int) -> Iterator[tuple[int, Header, bool]]:
-        """Yield (offset, header, whether the payload is intact) for each intact header from `offset` on.
-
-        Headers that lie inside another record are skipped.
-        """
+        """Yield (offset, header, whether the payload is intact) from `offset` on, except for headers inside other records."""
         skip_to = offset
         for at, header in intact_headers(file, self.identity.log_id, offset):
             if at >= skip_to:

@@ -1,29 +1,64 @@
-"""Splits a connection's bytes into messages, and decides when each is handled. Rules:
+"""Splits a connection's bytes into messages, and decides when each is handled.
 
-1. Oversized wire frames are refused. Until the peer is authenticated, the size limit is `handshake_bytes_max`.
-2. A connection handles at most `turn_frames_max` wire frames or `turn_bytes` per event loop iteration. The remaining wire
-   frames wait for the next iteration, and the socket is not read until then.
-3. The accepting side *holds back* a peer's wire frames while the peer does not read its responses, has too many requests in
-   flight, or is over its rate limits. The connecting side never holds back wire frames, so the two sides cannot deadlock.
-4. A long wire frame of a trusted peer gets a buffer of its own, into which the rest of it is read.
+- Oversized wire frames are refused. Until the peer is authenticated, the size limit is `handshake_bytes_max`.
+- *Turns.* A connection handles at most `turn_frames_max` wire frames or `turn_bytes` per event loop iteration. The remaining
+  wire frames wait for the next iteration, and the socket is not read until then.
+- *Back-pressure.* The accepting side *holds back* a peer's wire frames while the peer does not read its responses, has too many
+  requests in flight, or is over its rate limits. The connecting side never holds back wire frames, so the two sides cannot
+  deadlock.
+- *Long frames.* A long wire frame of a trusted peer gets a buffer of its own, into which the rest of it is read.
 """
 
 import asyncio
+import threading
 from time import thread_time
 from typing import Final, Protocol
 
 from zlib_ng.zlib_ng import crc32
 
-from trilogue.actors.net.byte_stream import ByteStream
-from trilogue.actors.net.frame_writer import FrameWriter
+from trilogue.actors.net.byte_stream import ByteStream, FrameWriter
 from trilogue.actors.net.framing import MARK, PREFIX_BYTES, unpack_prefix, wrong_mark
-from trilogue.actors.net.read_buffers import read_buffers
 from trilogue.actors.protocol.errors import ProtocolError, TrilogueError, VersionMismatch
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.runtime.counters import Counts
 
+SHARED_BYTES: Final = 128 << 10
 LONG_FRAME_BYTES_MIN: Final = 32 << 10
 _NOTHING: Final = memoryview(b"")
+
+
+class ReadBuffers:
+    """`shared` takes any read, and is overwritten by the next one. A long wire frame borrows a buffer until it is whole."""
+
+    __slots__ = ("_spare", "shared")
+
+    def __init__(self) -> None:
+        self.shared = memoryview(bytearray(SHARED_BYTES))
+        self._spare = bytearray()  # A new buffer would first be filled with zeros.
+
+    def borrow(self, size_bytes: int) -> memoryview:
+        """Return a buffer of this size, with any contents."""
+        if size_bytes > len(self._spare):
+            return memoryview(bytearray(size_bytes))
+        spare, self._spare = self._spare, bytearray()
+        return memoryview(spare)[:size_bytes]
+
+    def give_back(self, buffer: memoryview) -> None:
+        """Keep the largest borrowed buffer for reuse."""
+        if isinstance(whole := buffer.obj, bytearray) and len(whole) > len(self._spare):
+            self._spare = whole
+
+
+class _OfThread(threading.local):
+    def __init__(self) -> None:
+        self.buffers = ReadBuffers()
+
+
+_of_thread: Final = _OfThread()
+
+
+def read_buffers() -> ReadBuffers:
+    return _of_thread.buffers
 
 
 class Receiver(Protocol):
@@ -86,14 +121,14 @@ class FrameReader:
         self._loop = asyncio.get_running_loop()
         self._buffer = bytearray()
         self._buffers = read_buffers()
-        self._long = _NOTHING  # the wire frame of rule 4; `_buffer` is empty meanwhile
+        self._long = _NOTHING  # a *long frame*; `_buffer` is empty meanwhile
         self.missing = _NOTHING  # the part of it that has not arrived
         self._bytes_max = limits.handshake_bytes_max
         self._is_trusted = False  # the peer has proved that it has all rights
         self._is_limited = False  # the peer has rate limits
         self.owed = 0  # responses that the peer still awaits
-        self._is_behind = False  # buffered wire frames are waiting (rule 2 or 3)
-        self._is_held = False  # buffered wire frames are held back (rule 3)
+        self._is_behind = False  # buffered wire frames wait for their turn, or are held back
+        self._is_held = False  # buffered wire frames are held back (*back-pressure*)
         self._is_paused = False
         self._was_delayed = False
 
@@ -168,7 +203,7 @@ class FrameReader:
             self._keep(rest)
 
     def _take(self, view: memoryview, size: int) -> int:
-        """Handle the complete wire frames in `view[:size]`, as far as rule 2 allows. Return the bytes consumed."""
+        """Handle the complete wire frames in `view[:size]`, as far as this turn allows. Return the bytes consumed."""
         receiver = self._receiver
         writer = self._writer
         frames_left = self._limits.turn_frames_max
@@ -211,12 +246,11 @@ class FrameReader:
     # ------------------------------------------------------------------ turns and back-pressure
 
     def _end_turn(self) -> None:
-        """Leave the remaining wire frames for the next loop iteration (rule 2)."""
         self._is_behind = True
         self._loop.call_soon(self._resume_frames)
 
     def _holds_back(self) -> bool:
-        """Return whether back-pressure delays the peer's next wire frame (rule 3), and set `_is_held` if so."""
+        """Return whether back-pressure delays the peer's next wire frame, and set `_is_held` if so."""
         receiver = self._receiver
         if not self._may_hold_back:
             return False
@@ -233,7 +267,7 @@ class FrameReader:
         return True
 
     def owes(self, answers: int) -> None:
-        """Add `answers` (may be negative) to the number of responses that this side still owes the peer (rule 3)."""
+        """Add `answers` (may be negative) to the number of responses that this side still owes the peer (*back-pressure*)."""
         self.owed += answers
         if answers < 0 and self._is_held and self.owed == self._receiver.answers_max - 1:
             self.release()
@@ -244,7 +278,6 @@ class FrameReader:
             self._loop.call_soon(self._resume_frames)
 
     def _resume_frames(self) -> None:
-        """Handle the wire frames left over from an earlier loop iteration."""
         self._is_behind = False
         self._is_held = False
         if not self._receiver.closed:

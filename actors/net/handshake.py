@@ -1,23 +1,22 @@
 """The handshake that opens every connection: each side proves that it knows the token, and both agree on a version.
 
-Rules:
-
-1. The token is never transmitted. A proof is an HMAC over both nonces, the role of the proving side, and the `binding` of
-   TLS without certificates (``tls``).
-2. The acceptor sends its proof last, so a connector without the token learns nothing.
-3. Any unexpected message closes the connection.
-4. Each side sends its newest supported version, and both use the lower one. A side that no longer supports that version closes
-   the connection and reports which side to upgrade. The handshake's messages are the same in all versions.
-5. If the connector's token has restricted rights, the connector also sends those rights, as a *grant* (``tokens``). The
-   acceptor parses the grant only if the proof is valid.
-6. If the token later expires or is retired, the acceptor resends its challenge. The connector must then prove that it has a
-   valid token with the same rights. The acceptor sends no verdict this time.
+- The token is never transmitted. A proof is an HMAC over both nonces, the role of the proving side, and the `binding` of TLS
+  without certificates (``tls``).
+- The acceptor sends its proof last, so a connector without the token learns nothing.
+- Any unexpected message closes the connection.
+- Each side sends its newest supported version, and both use the lower one. A side that no longer supports that version closes
+  the connection and reports which side to upgrade. The handshake's messages are the same in all versions.
+- If the connector's token has restricted rights, the connector also sends those rights, as a *grant* (``tokens``). The acceptor
+  parses the grant only if the proof is valid.
+- If the token later expires or is retired, the acceptor resends its challenge. The connector must then prove that it has a
+  valid token with the same rights. The acceptor sends no verdict this time.
 
     acceptor    [b"TRLG", newest, nonce]                  challenge
     connector   [b"TRLG", newest, nonce, proof, grant?]   response
     acceptor    [0, proof, info]  or  [1, text]           verdict
 """
 
+import asyncio
 import hmac
 import secrets
 from collections.abc import Callable, Sequence
@@ -31,9 +30,7 @@ from trilogue.actors.protocol.rights import Rights
 from trilogue.actors.runtime.clocks import wall_us
 
 VERSION: Final = 17
-"""The newest wire protocol version (``trilogue.wire``) that this release supports."""
 OLDEST: Final = 17
-"""The oldest wire protocol version that this release supports."""
 NONCE_BYTES: Final = 32
 TLS_ONLY: Final = "this port speaks only TLS"
 WRONG_TOKEN: Final = "the token is wrong, or was retired: use the token file that `trilogue up` wrote, or ask for a new token"
@@ -67,7 +64,6 @@ class Handshake:
         self._peer_nonce = b""
 
     def challenge(self) -> list[Any]:
-        """Return the challenge, which is the accepting side's first message."""
         return [b"TRLG", self.version, self._nonce]
 
     def take(self, message: list[Any], send: Send, peer: str, refusal_reason: Callable[[], str] = str) -> bool:
@@ -95,7 +91,7 @@ class Handshake:
         return self._token not in tokens or _has_expired(self.rights)
 
     def reauthenticate(self, message: list[Any], send: Send, peer: str) -> None:
-        """Handle a reauthentication message (rule 6). Raises `NotAuthorized` or `ProtocolError`."""
+        """Handle a reauthentication message. Raises `NotAuthorized` or `ProtocolError`."""
         if not self.accepting:
             self._token = ""
             self._on_challenge(message, send, peer)
@@ -163,10 +159,7 @@ class Handshake:
                 raise ProtocolError("the handshake result has an unknown shape")
 
     def _too_old(self, peer: str, newest: int) -> str:
-        """Return a message that asks the user to upgrade `peer`.
-
-        The message says whether `peer` is the client or the server, because both may be on one host.
-        """
+        """Say whether the `peer` that needs an upgrade is the client or the server, because both may be on one host."""
         host = peer.rpartition(":")[0] or peer
         need = f"it speaks version {newest}, and {self._oldest} is needed"
         side = _CLIENT_IS_OLDER if self.accepting else _SERVER_IS_OLDER
@@ -178,3 +171,36 @@ class Handshake:
 
 def _has_expired(rights: Rights | None) -> bool:
     return rights is not None and 0 < rights.expires_s <= wall_us() // 1_000_000
+
+
+class Authentication:
+    """The progress of one connection's handshake. `on_timeout` is called if the peer does not prove a token in time."""
+
+    __slots__ = ("_deadline", "_loop", "_on_timeout", "_timeout_s", "done", "handshake")
+
+    def __init__(self, handshake: Handshake, timeout_ms: int, on_timeout: Callable[[], None]) -> None:
+        self._loop = asyncio.get_running_loop()
+        self.handshake = handshake
+        self.done: asyncio.Future[None] = self._loop.create_future()  # the outcome of the first handshake
+        self._timeout_s = timeout_ms / 1000
+        self._on_timeout = on_timeout
+        self._deadline = self._loop.call_later(self._timeout_s, on_timeout)
+
+    def succeed(self) -> None:
+        self._deadline.cancel()
+        if not self.done.done():  # It is done after the first handshake, or if the waiter has cancelled it.
+            self.done.set_result(None)
+
+    def fail(self, error: Exception) -> None:
+        """Stop waiting for the peer, and pass `error` to whoever awaits the first handshake."""
+        self._deadline.cancel()
+        if not self.done.done():
+            self.done.set_exception(error)
+            self.done.exception()  # Mark the exception as retrieved, since the acceptor never awaits it.
+
+    def restart_if_ended(self, tokens: list[str]) -> bool:
+        """Return whether the peer must get a new challenge, and set its deadline if so. `tokens` are the system tokens."""
+        if not self._deadline.cancelled() or not self.handshake.has_ended(tokens):
+            return False
+        self._deadline = self._loop.call_later(self._timeout_s, self._on_timeout)
+        return True

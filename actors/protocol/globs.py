@@ -1,10 +1,10 @@
-"""Matches names against shell globs, in time that is linear in the name's length. Pure. Rules:
+"""Matches names against shell globs, in time that is linear in the name's length, and compares globs. Pure.
 
-1. A glob means what it means to `fnmatch.fnmatchcase`, and no glob is refused.
-2. `re` is fastest for short globs. But it takes milliseconds to compile one wide character range, and it tries a glob at each
-   position of a name. So it gets only globs for which both costs are small.
-3. Many plain names and prefixes need only a set and a binary search. They may have escapes, such as `[*]`. All other globs
-   share one `Automaton`.
+- A glob means what it means to `fnmatch.fnmatchcase`, and no glob is refused.
+- `re` is fastest for short globs. But it takes milliseconds to compile one wide character range, and it tries a glob at each
+  position of a name. So it gets only globs for which both costs are small.
+- Many plain names and prefixes need only a set and a binary search. They may have escapes, such as `[*]`. All other globs share
+  one `Automaton`.
 """
 
 import re
@@ -18,7 +18,6 @@ from typing import Final, NamedTuple
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 
 REGEX_CHARACTERS_MAX: Final = 256
-"""The maximum total length of the globs in one regular expression."""
 REGEX_SEARCHED_CHARACTERS_MAX: Final = 24
 """How many of those characters may follow a `*`."""
 PREFIXES_MAX: Final = 16
@@ -33,6 +32,7 @@ _PLAIN: Final = re.compile(r"(?:[^*?\[]++|\[[*?\[]\])*+\*?")
 _ESCAPED: Final = re.compile(r"\[(.)\]")
 
 type Predicate = Callable[[str], object]
+COMPARISONS_CACHED_MAX: Final = 4096
 
 
 class Globs(NamedTuple):
@@ -56,7 +56,6 @@ def matcher(patterns: tuple[str, ...]) -> Predicate:
 
 
 def matches(name: str, pattern: str) -> bool:
-    """Return whether the name matches the pattern."""
     return bool(matcher((pattern,))(name))
 
 
@@ -73,7 +72,7 @@ def are_cheap(patterns: Sequence[str]) -> bool:
 
 
 def not_plain(patterns: Sequence[str]) -> list[str]:
-    """Return the patterns that are neither a name nor a prefix (rule 3)."""
+    """Return the patterns that are neither a name nor a prefix."""
     return [one for one in patterns if not _PLAIN.fullmatch(one)] if _has_specials("".join(patterns)) else []
 
 
@@ -95,7 +94,6 @@ def _has_specials(text: str) -> bool:
 
 
 def tokens_of(pattern: str) -> list[str]:
-    """Split a glob into character classes and single characters."""
     end = pattern.rfind("]") + 1  # Each `[` after it would search the rest of the pattern in vain.
     return [*_TOKEN.findall(pattern, 0, end), *pattern[end:]]
 
@@ -192,7 +190,6 @@ class Automaton:
             self._checkpoints.append(self._mask_after(first, first + _CHANGES_PER_MASK))
 
     def matches(self, name: str) -> bool:
-        """Return whether any glob matches the name."""
         return bool(self._state_after(name) & self._ends)
 
     def matching(self, name: str) -> list[int]:
@@ -229,3 +226,60 @@ class Automaton:
 
 _cached_if_cheap: Final = lru_cache(DEFAULT_LIMITS.http_tokens_kept_max)(_if_cheap)
 _cached_automaton: Final = lru_cache(AUTOMATA_CACHED_MAX)(Automaton)
+
+
+@lru_cache(COMPARISONS_CACHED_MAX)
+def covers(wide: str, narrow: str) -> bool:
+    """Return True only if `wide` matches every name that `narrow` matches.
+
+    In rare cases, such as nested character ranges, it returns False although `wide` does match them all.
+    """
+    tokens = tokens_of(narrow)
+    places: dict[str, int] = {}  # Bit k is set if `tokens[k]` is this token.
+    for k, token in enumerate(tokens):
+        places[token] = places.get(token, 0) | 1 << k
+    reached = 1  # Bit k is set if `wide` so far covers the first k tokens.
+    for token in tokens_of(wide):
+        if token == "*":
+            reached = (2 << len(tokens)) - (reached & -reached)
+        elif not (reached := (reached & _covered(token, places)) << 1):
+            return False
+    return bool(reached >> len(tokens))
+
+
+@lru_cache(COMPARISONS_CACHED_MAX)
+def may_overlap(one: str, other: str) -> bool:
+    """Return False only if no name matches both patterns."""
+    first, second = tokens_of(one), tokens_of(other)
+    if all(map(_is_literal, first)):
+        return matches(one, other)
+    if all(map(_is_literal, second)):
+        return matches(other, one)
+    return _may_begin_alike(first, second) and _may_begin_alike(first[::-1], second[::-1])
+
+
+def _may_begin_alike(first: list[str], second: list[str]) -> bool:
+    for one, other in zip(first, second, strict=False):
+        if "*" in (one, other):
+            break
+        if _excludes(other, one) or _excludes(one, other):
+            return False
+    return True
+
+
+def _excludes(token: str, other: str) -> bool:
+    return _is_literal(other) and not bisect_right(codes_of(token), ord(other)) % 2
+
+
+def _covered(wide: str, places: dict[str, int]) -> int:
+    """Return the places of the tokens that the token `wide` covers."""
+    if wide == "?":
+        return sum(places.values()) - places.get("*", 0)
+    if _is_literal(wide):
+        return places.get(wide, 0)
+    codes = codes_of(wide)
+    return sum(bits for one, bits in places.items() if one == wide or (_is_literal(one) and bisect_right(codes, ord(one)) % 2))
+
+
+def _is_literal(token: str) -> bool:
+    return len(token) == 1 and token not in "*?"

@@ -1,13 +1,13 @@
-"""Decides from a body's form (``body_forms``) whether it is text or JSON, and which of a message's times readers show. Rules:
+"""Decides from a body's form (``body_forms``) whether it is text or JSON, and which of a message's times readers show.
 
-1. A body has no type. It is text unless it parses as a list of JSON values without its brackets, which is how a gateway stores
-   JSON. What an import has marked as text is always text.
-2. JSON objects from any sender are JSON. So is one array.
-3. Gateways and Python's batches share their kind of sender id, and a body of unknown form may come from anywhere. Such a
-   body may have been posted as JSON, so it is JSON, unless it has surrounding white space, which a gateway strips.
-4. A written body is JSON only if it is one scalar as `json.dumps` writes it, and no integer that a browser would round.
-5. A live sender's clock may be wrong, and its message may have waited in an outbox. So only an imported message is shown with
-   its send time, and never with a time after its import.
+- A body has no type. It is text unless it parses as a list of JSON values without its brackets, which is how a gateway stores
+  JSON. What an import has marked as text is always text.
+- JSON objects from any sender are JSON. So is one array.
+- Gateways and Python's batches share their kind of sender id, and a body of unknown form may come from anywhere. Such a body
+  may have been posted as JSON, so it is JSON, unless it has surrounding white space, which a gateway strips.
+- A written body is JSON only if it is one scalar as `json.dumps` writes it, and no integer that a browser would round.
+- A live sender's clock may be wrong, and its message may have waited in an outbox. So only an imported message is shown with
+  its send time, and never with a time after its import.
 """
 
 import json
@@ -69,7 +69,6 @@ def form_of(kind: int, sender_id: str = EDITED) -> BodyForm:
 
 
 def form_of_message(message: Message) -> BodyForm:
-    """Return what `form_of` gives for the message's run."""
     return BodyForm(getattr(message, "edit_form", 0)) if message.edit else form_of(RUN, message.sender_id)
 
 
@@ -90,11 +89,6 @@ def imported_id_of(form: BodyForm, body: bytes, packed_headers: bytes = b"") -> 
     return IMPORTED_POSTED_ID if form == BodyForm.POSTED and len(values) > 1 else IMPORTED_ID
 
 
-def json_values(text: str, sender_id: str) -> list[Any] | None:
-    """Return the JSON values of an unedited body from this sender, or None if it is text."""
-    return values_of(text, form_of(RUN, sender_id))
-
-
 def values_of(text: str, form: BodyForm) -> list[Any] | None:
     """Return the JSON values of a body, or None if it is text."""
     if not _JSON_START.match(text) or form == BodyForm.TEXT:
@@ -110,7 +104,7 @@ def values_of(text: str, form: BodyForm) -> list[Any] | None:
 
 
 def are_structures(values: list[Any]) -> bool:
-    """Return whether these values fall under rule 2."""
+    """Return whether these values are JSON objects or one array, which are JSON from any sender."""
     return type(values[0]) in (dict, list) if len(values) == 1 else all(type(value) is dict for value in values)
 
 
@@ -137,7 +131,7 @@ def original_times_us(
 
 
 def original_time_us(sender_id: str, sent_at_us: int, stored_at_us: int, packed_headers: bytes = b"") -> int:
-    """Return when a message was originally sent, as far as that can be trusted (rule 5)."""
+    """Return when a message was originally sent, as far as that can be trusted."""
     if sender_id.endswith(SHARED_ID):
         is_imported = has_import_mark(packed_headers) or stored_at_us - sent_at_us > WRITE_DELAY_US_MAX
     else:
@@ -146,7 +140,6 @@ def original_time_us(sender_id: str, sent_at_us: int, stored_at_us: int, packed_
 
 
 def shown_time_us(message: Message) -> int:
-    """Return the message's `original_time_us`."""
     if not message.sender_id.endswith(_IDS_OF_IMPORTS):
         return message.stored_at_us
     packed_headers = getattr(message, "packed_headers", b"")

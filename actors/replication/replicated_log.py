@@ -1,19 +1,19 @@
 """One partition's replicated log, as its SessionActor uses it.
 
 It performs the I/O for the pure state machine in ``protocol.replication.partition_writer``. Each *attempt* to own the partition
-has its own `PartitionWriter`. Rules:
+has its own `PartitionWriter`.
 
-1. Until a spare is ordered to `take` a partition, it only stays connected to the stores and keeps track of the voter set.
-2. If an attempt fails during the takeover, the process is a spare again. If it fails later, the process exits: a writer never
-   resumes.
-3. A writer sends each replica a heartbeat every `writer_ping_ms`, or `writer_rest_ping_ms` when idle. A store responds only to
-   report another writer or corrupt frames. The writer backfills corrupt frames from other stores. The stores that are
-   not replicas get heartbeats in turn (``protocol.timing.heartbeats``).
-4. The attempt gets a `WriterTickEvent` every `tick_ms`. While the log is idle, ticks are rarer: one comes with each heartbeat,
-   and one just before any other event. Ticks count only the time that this process ran, so a writer that was suspended or busy
-   does not blame the delay on its stores (``protocol.timing.failure_detector``).
-5. At most `reads_at_once_max` reads are in flight, so that a store's queue stays short. A long queue would make every read
-   overdue, and repeat it on every store. A store whose read was overtaken is asked last for the next `request_timeout_ms`.
+- Until a spare is ordered to `take` a partition, it only stays connected to the stores and keeps track of the voter set.
+- If an attempt fails during the takeover, the process is a spare again. If it fails later, the process exits: a writer never
+  resumes.
+- A writer sends each replica a heartbeat every `writer_ping_ms`, or `writer_rest_ping_ms` when idle. A store responds only to
+  report another writer or corrupt frames. The writer backfills corrupt frames from other stores. The stores that are not
+  replicas get heartbeats in turn (``timing.failure_detector``).
+- The attempt gets a `WriterTickEvent` every `tick_ms`. While the log is idle, ticks are rarer: one comes with each heartbeat,
+  and one just before any other event. Ticks count only the time that this process ran, so a writer that was suspended or busy
+  does not blame the delay on its stores (``protocol.timing.failure_detector``).
+- At most `reads_at_once_max` reads are in flight, so that a store's queue stays short. A long queue would make every read
+  overdue, and repeat it on every store. A store whose read was overtaken is asked last for the next `request_timeout_ms`.
 """
 
 import asyncio
@@ -35,7 +35,7 @@ from trilogue.actors.protocol.format.inherited_frames import ending_of
 from trilogue.actors.protocol.format.records import SEALED, Inherited, Sealed, pack_records
 from trilogue.actors.protocol.format.refusals import Code
 from trilogue.actors.protocol.layout import Layout, Layouts, generation_of
-from trilogue.actors.protocol.register.voter_set import FOUNDERS, VoterSet, founders_of
+from trilogue.actors.protocol.register.votes import FOUNDERS, VoterSet, founders_of
 from trilogue.actors.protocol.replication.disk_space import SpaceReport
 from trilogue.actors.protocol.replication.ensemble import ReplicationOptions
 from trilogue.actors.protocol.replication.log_writer import LogWriter
@@ -56,15 +56,12 @@ from trilogue.actors.protocol.replication.writer_events import (
     WriterStoppedEffect,
     WriterTickEvent,
 )
-from trilogue.actors.protocol.timing.failure_detector import AwakeTime
-from trilogue.actors.protocol.timing.heartbeats import HeartbeatTargets
+from trilogue.actors.protocol.timing.failure_detector import AwakeTime, HeartbeatTargets
 from trilogue.actors.protocol.timing.log_clock import ClockReading
 from trilogue.actors.protocol.timing.slow_syncs import FramePacer
-from trilogue.actors.replication.disk_watch import DiskWatch
 from trilogue.actors.replication.register_client import RegisterClient
-from trilogue.actors.replication.space_watch import SpaceWatch
-from trilogue.actors.replication.store_links import StoreLinks
-from trilogue.actors.replication.store_queries import read_clocks, where
+from trilogue.actors.replication.store_links import StoreLinks, read_clocks, where
+from trilogue.actors.replication.store_reports import DiskWatch, SpaceWatch
 from trilogue.actors.replication.store_requests import StoreRequests, WriterIdentity
 from trilogue.actors.runtime.event_log import about
 from trilogue.actors.runtime.process import aligned_delay_s, end_process, guarded, spawn
@@ -78,8 +75,6 @@ class StoresBehind(Unavailable):
 
 
 class LogOwner(Protocol):
-    """The callbacks from a `ReplicatedLog` to its SessionActor."""
-
     async def log_recovered(self, upto: int) -> None:
         """Open the partition: the takeover is complete, and the log is committed up to its last frame, `upto`."""
 
@@ -116,7 +111,7 @@ class ReplicatedLog:
         self._backfilling: set[str] = set()  # stores whose corrupt frames are being backfilled
         self._resting: asyncio.Future[None] | None = None  # completing this future ends the sleep in `_rest`
         self._reads = asyncio.Semaphore(config.limits.reads_at_once_max)
-        self._slow_until_s: dict[str, float] = {}  # by store key (rule 5)
+        self._slow_until_s: dict[str, float] = {}  # by store key
         self._heartbeats = HeartbeatTargets()
         self._all_warm_until_s = 0.0
         self._awake = AwakeTime(_now_ms(), config.limits.writer_ping_ms)
@@ -134,7 +129,6 @@ class ReplicatedLog:
     # ------------------------------------------------------------------ called by the SessionActor
 
     def start(self) -> None:
-        """Start connecting to the stores."""
         self._links.connect_to(self._config.stores)
         # With fewer stores, the settings may date from before more were added, and must not be used to create a register.
         if len(self._config.stores) >= FOUNDERS:
@@ -159,7 +153,6 @@ class ReplicatedLog:
             self._feed(order)
 
     def change(self, config: SessionConfig) -> None:
-        """Apply a new configuration, which may change the stores or the desired replicas."""
         self._config = config
         self._links.connect_to(config.stores)
         self._register.add_founders(config.stores)
@@ -188,7 +181,6 @@ class ReplicatedLog:
         return preferred_stores(connected if len(connected) >= config.min_copies else staying, config.copies, partition)
 
     def take(self, partition: int) -> None:
-        """Start taking over the partition as a new writer."""
         assert self._attempt is None
         config = self._config
         self.partition = partition
@@ -211,12 +203,10 @@ class ReplicatedLog:
 
     @property
     def committed(self) -> int:
-        """The index of the last committed frame."""
         return self._log.committed if self._log is not None else 0
 
     @property
     def committed_crc(self) -> int:
-        """The header CRC of the last committed frame."""
         return self._log.committed_crc if self._log is not None else 0
 
     @property
@@ -226,7 +216,6 @@ class ReplicatedLog:
 
     @property
     def frames_under_way(self) -> int:
-        """The number of frames that are proposed but not yet committed."""
         return self._log.last_index - self._log.committed if self._log is not None else 0
 
     @property
@@ -237,7 +226,6 @@ class ReplicatedLog:
 
     @property
     def last_index(self) -> int:
-        """The index of the last frame that was proposed."""
         return self._log.last_index if self._log is not None else 0
 
     @property
@@ -248,7 +236,6 @@ class ReplicatedLog:
 
     @property
     def members(self) -> list[str]:
-        """The names of the current replicas."""
         return [member.name for member in self._log.members] if self._log is not None else []
 
     @property
@@ -282,7 +269,6 @@ class ReplicatedLog:
 
     @property
     def store_addresses(self) -> list[str]:
-        """The addresses of the connected stores."""
         return [connection.peer for connection in self._links.by_key.values()]
 
     def propose(self, payload: bytes, count: int) -> None:
@@ -440,7 +426,6 @@ class ReplicatedLog:
             self._run(attempt, attempt.handle(event))
 
     def is_current(self, attempt: PartitionWriter) -> bool:
-        """Return whether `attempt` is still this process's active attempt to own the partition."""
         return attempt is self._attempt
 
     def answered(self, attempt: PartitionWriter, event: Any) -> None:
@@ -562,7 +547,6 @@ class ReplicatedLog:
         return [*first_on.values()][:2]
 
     async def _backfill_damage(self, store: str) -> None:
-        """Backfill a store's corrupt frames from the other stores."""
         requests = self._requests
         log = self._log
         if requests is not None and log is not None:

@@ -1,14 +1,14 @@
-"""The SessionActor's process, which is either the writer of one partition or a spare. Rules:
+"""The SessionActor's process, which is either the writer of one partition or a spare.
 
-1. The actor starts as a spare and takes one partition when ordered to (`TAKE`). Once ``replication.replicated_log`` has
-   recovered the partition's log, the partition is *open*, and its ``services`` exist. If the actor loses the partition, its
-   process exits.
-2. A client may submit messages only after the actor has sent it `OPEN`. The actor sends `WAITING` to report why the partition
-   is not open, and whether reads are still served.
-3. Until the partition is open, requests about it are refused temporarily. LISTEN, PERMITS and USES stay valid.
-4. In a division (``protocol.layout``), a child opens once it has its parent's whole log (``inheritance``). A parent stops
-   serving at the switch, and then seals its log. From then on it serves only HOLDERS, for its children, and tells clients where
-   to go.
+- The actor starts as a spare and takes one partition when ordered to (`TAKE`). Once ``replication.replicated_log`` has
+  recovered the partition's log, the partition is *open*, and its ``services`` exist. If the actor loses the partition, its
+  process exits.
+- A client may submit messages only after the actor has sent it `OPEN`. The actor sends `WAITING` to report why the partition is
+  not open, and whether reads are still served.
+- Until the partition is open, requests about it are refused temporarily. LISTEN, PERMITS and USES stay valid.
+- In a division (``protocol.layout``), a child opens once it has its parent's whole log (``inheritance``). A parent stops
+  serving at the switch, and then seals its log. From then on it serves only HOLDERS, for its children, and tells clients where
+  to go.
 """
 
 import asyncio
@@ -30,19 +30,19 @@ from trilogue.actors.protocol.delivery.named_limits import LimitTable
 from trilogue.actors.protocol.delivery.permits import PermitTable
 from trilogue.actors.protocol.delivery.result_waiters import ResultWaiters
 from trilogue.actors.protocol.errors import ProtocolError
+from trilogue.actors.protocol.format.marks import Setbacks
 from trilogue.actors.protocol.format.records import Sealed
 from trilogue.actors.protocol.format.refusals import Code
-from trilogue.actors.protocol.format.setbacks import Setbacks
 from trilogue.actors.protocol.layout import Layout, Layouts, generation_of, partition_number
-from trilogue.actors.protocol.register.voter_set import voter_set_from
+from trilogue.actors.protocol.register.votes import voter_set_from
 from trilogue.actors.protocol.replication.writer_events import MoveOrderedEvent, ReleaseOrderedEvent
 from trilogue.actors.protocol.retention_policy import rules_of
 from trilogue.actors.replication.replicated_log import ReplicatedLog
 from trilogue.actors.runtime.process import Usage, end_process, guarded, settle_process, spawn
 from trilogue.actors.runtime.tasks import shielded
-from trilogue.actors.session.folding import Folding
 from trilogue.actors.session.inheritance import Inheritance
 from trilogue.actors.session.open_partition import read_log_end
+from trilogue.actors.session.retention import Folding
 from trilogue.actors.session.router import Handlers, MessageRouter, NotHere
 from trilogue.actors.session.services import PartitionServices
 from trilogue.actors.session.throttle import Throttle
@@ -136,7 +136,6 @@ class SessionActor:
         return self._server.address
 
     async def status(self) -> SessionActorStatus:
-        """Return the actor's state for `trilogue status`."""
         log = self._log
         services = self._services
         return {
@@ -199,7 +198,7 @@ class SessionActor:
     # ------------------------------------------------------------------ called by the log (`LogOwner`)
 
     async def log_recovered(self, upto: int) -> None:
-        """Open the partition, or do what a division needs first or instead (rule 4)."""
+        """Open the partition, or do what a division needs first or instead."""
         log = self._log
         ending = await retry_until(math.inf, log.read_ending)
         layout, parents = self._layouts.layout_of(log.partition), self._layouts.parents
@@ -246,7 +245,6 @@ class SessionActor:
         self._schedule_idle()
 
     def log_given_up(self, reason: str) -> None:
-        """Record the failed takeover and become a spare again."""
         self._takeover_failure = reason
         self.log_waits(SPARE)
 
@@ -462,7 +460,7 @@ class SessionActor:
         connection.reply(request.id, [table.status(request.group, now_ms), table.waited(request.sessions, now_ms)])
 
     def _unserved(self, connection: Connection, message: wire.Message) -> None:
-        """Handle a message that needs an open partition (rules 2 and 3), or that is meant for another kind of process."""
+        """Handle a message that needs an open partition, or that is meant for another kind of process."""
         match message if self._services is None else None:
             case wire.Submit():
                 raise ProtocolError(f"partition {self._log.partition} is not open: wait for OPEN before you submit")

@@ -1,20 +1,26 @@
-"""Loads the state of uncached sessions from the stores. After a takeover, it also loads the timestamp of the log's last record.
-Rules:
+"""Loads from the stores the state of uncached sessions, pages of history, and after a takeover the time of the log's last
+record.
 
-1. Only a store with the whole log is queried (`ReplicatedLog.ask`). A query names a frame, and the response reflects the log up
-   to that frame.
-2. If a store's index has frames that this writer has not committed, another writer has taken over, and this process exits.
-3. The query for the last record's time is retried until a store responds. A session lookup fails if no store responds for a
-   second. Its waiting submissions then get a temporary refusal, so that they do not accumulate. Stores whose indexes lag get
-   `BEHIND_WAIT_S` instead. A refused submission would need newer frames when it returns, and under overload it would never
-   catch up with them.
-4. Sessions are queried in name order. That halves the time that a store needs to look up thousands of sessions among a million.
-5. Results are applied in request order, so that acks stay in order. A client would resend a message whose ack is overtaken by
-   later acks.
-6. While lookups keep finding that sessions are new, the names of existing sessions are loaded into a Bloom filter in the
-   background. Later new sessions then need no lookup (``uncached_names``).
-7. Small lookups that are ordered in one iteration of the event loop are joined, unless they ask about the same session.
-8. The original of each requested key is read too, so that a repeat's headers can be compared with it.
+- Only a store with the whole log is queried (`ReplicatedLog.ask`). A query names a frame, and the response reflects the log up
+  to that frame.
+- If a store's index has frames that this writer has not committed, another writer has taken over, and this process exits.
+- *Patience.* The query for the last record's time is retried until a store responds. A session lookup fails if no store
+  responds for a second. Its waiting submissions then get a temporary refusal, so that they do not accumulate. Stores whose
+  indexes lag get `BEHIND_WAIT_S` instead. A refused submission would need newer frames when it returns, and under overload it
+  would never catch up with them.
+- Sessions are queried in name order. That halves the time that a store needs to look up thousands of sessions among a million.
+- Results are applied in request order, so that acks stay in order. A client would resend a message whose ack is overtaken by
+  later acks.
+- While lookups keep finding that sessions are new, the names of existing sessions are loaded into a Bloom filter in the
+  background. Later new sessions then need no lookup (``sequencing.uncached_filters``).
+- *Joining.* Small lookups that are ordered in one iteration of the event loop are joined, unless they ask about the same
+  session.
+- The original of each requested key is read too, so that a repeat's headers can be compared with it.
+
+The short pages that are wanted in one iteration of the event loop share a request, because a request costs both processes much
+more than such a page. A store answers as many as fit, and the others are requested again. If a shared request fails, each page
+is requested alone, so that damage in one session fails no read of another. That does not apply if the stores are behind,
+because more requests would only add to their load.
 """
 
 import asyncio
@@ -28,19 +34,25 @@ from typing import Any, Final
 
 from trilogue import wire
 from trilogue.actors.net.request_strategies import next_batch_items, retry_until
-from trilogue.actors.protocol.errors import ProtocolError, Unavailable
+from trilogue.actors.protocol.delivery.fan_out import SHORT_PAGE_MESSAGES_MAX
+from trilogue.actors.protocol.errors import ProtocolError, TrilogueError, Unavailable
+from trilogue.actors.protocol.format.headers import compared_headers
 from trilogue.actors.protocol.format.idempotency_keys import UNREAD_HEADERS, KnownKey
-from trilogue.actors.protocol.format.records import Properties
+from trilogue.actors.protocol.format.records import ERASED, Properties
 from trilogue.actors.protocol.invariants import require
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.sequencing.sequencer_events import LookupEffect, LookupResultEvent, StoredSessionState
-from trilogue.actors.protocol.sequencing.uncached_names import UncachedNames
+from trilogue.actors.protocol.sequencing.uncached_filters import UncachedNames
 from trilogue.actors.protocol.timing.log_clock import Times
 from trilogue.actors.replication.replicated_log import ReplicatedLog, StoresBehind
 from trilogue.actors.runtime.process import end_process, spawn
-from trilogue.actors.session.page_reads import PageReads
 from trilogue.wire import SessionStateQuery
 
+HEADERS_PAGE_BYTES: Final = 256 * 1024
+SHARED_PAGES_MAX: Final = 64  # Larger groups gain little, and keep the SessionActor idle while the store reads them.
+
+type _Waiting = tuple[wire.PageRange, asyncio.Future[list[wire.HistoryPage]]]
+"""A reader gets its page in a list. An empty one tells it to ask alone."""
 PAGE_NAMES_MAX: Final = 1_024
 JOINED_SESSIONS_MAX: Final = 64
 HEADER_READS_MAX: Final = 64
@@ -51,6 +63,64 @@ type _States = tuple[int, int, list[StoredSessionState], Times]
 """A response to STATES: the last record's time, the last indexed frame, the states, and the log's clock jumps."""
 
 
+class PageReads:
+    def __init__(self, log: ReplicatedLog) -> None:
+        self._log = log
+        self._wanted: list[_Waiting] = []
+
+    async def read(self, query: wire.PageRange) -> wire.HistoryPage:
+        """Return the page. Raises `Unavailable` if no store responds."""
+        pages: list[wire.HistoryPage] = []
+        if query.limit <= SHORT_PAGE_MESSAGES_MAX:
+            loop = asyncio.get_running_loop()
+            if not self._wanted:
+                loop.call_soon(self._send)
+            self._wanted.append((query, shared := loop.create_future()))
+            pages = await shared
+        [page] = pages or await self._log.ask(wire.Pages([query]))
+        return page
+
+    async def headers(self, session: str, first_seq: int, count: int) -> list[bytes | None]:
+        """Return each message's `compared_headers`, or None if it is erased or trimmed. Raises `Unavailable`."""
+        found: list[bytes | None] = []
+        while (left := count - len(found)) > 0:
+            page = await self.read(wire.PageRange(session, (seq := first_seq + len(found)) - 1, left, HEADERS_PAGE_BYTES))
+            if isinstance(page, int) or not page:
+                found += [None] * (min(left, page - seq) if isinstance(page, int) else left)
+                continue
+            pairs = zip(page.listed(page.edits), page.headers or [b""] * len(page), strict=True)
+            found += [None if edit == ERASED else compared_headers(packed) for edit, packed in pairs]
+        return found
+
+    def _send(self) -> None:
+        wanted, self._wanted = self._wanted, []
+        if len(wanted) == 1:
+            _respond(wanted, [[]] * len(wanted))
+            return
+        for at in range(0, len(wanted), SHARED_PAGES_MAX):
+            spawn(self._read_together(wanted[at : at + SHARED_PAGES_MAX]), "pages")
+
+    async def _read_together(self, wanted: list[_Waiting]) -> None:
+        log = self._log
+        while wanted := [(query, reader) for query, reader in wanted if not reader.done()]:
+            try:
+                pages = await log.ask(wire.Pages([query for query, _ in wanted]))
+            except StoresBehind as error:
+                for _, reader in wanted:
+                    if not reader.done():
+                        reader.set_exception(StoresBehind(*error.args))
+            except TrilogueError:
+                _respond(wanted, [[]] * len(wanted))
+            else:
+                _respond(wanted, [[page] for page in pages])
+
+
+def _respond(wanted: list[_Waiting], pages: list[list[wire.HistoryPage]]) -> None:
+    for (_, reader), page in zip(wanted, pages, strict=False):
+        if not reader.done():
+            reader.set_result(page)
+
+
 @dataclass(slots=True)
 class _Joined:
     """Lookups that share their requests. `upto` is the newest frame that any of them needs."""
@@ -59,7 +129,6 @@ class _Joined:
     asked: list[SessionStateQuery]
 
     def join(self, order: LookupEffect) -> bool:
-        """Add a later lookup, or return False if rule 7 does not allow that."""
         if len(self.asked) + len(order.asked) > JOINED_SESSIONS_MAX:
             return False
         if not {one.session for one in order.asked}.isdisjoint([one.session for one in self.asked]):
@@ -150,7 +219,7 @@ class Lookups:
             await asyncio.gather(*(read(*one) for one in used[at : at + HEADER_READS_MAX]))
 
     async def _ask_until_indexed(self, upto: int, asked: list[SessionStateQuery]) -> _States:
-        """Repeat a request for as long as rule 3 allows. Raises `Unavailable` after that."""
+        """Repeat a request until its *patience* ends. Raises `Unavailable` after that."""
         clock = asyncio.get_running_loop().time
         began = clock()
         while True:
@@ -169,10 +238,7 @@ def _consecutive(keys: Iterable[str], known: dict[str, KnownKey]) -> Iterator[li
 
 
 async def time_at_end(log: ReplicatedLog, upto: int, waits: Callable[[str], None], session: str) -> tuple[int, Times, int]:
-    """Return the last record's time in µs, the log's clock jumps, and the session's last seq.
-
-    `upto` is the last frame, which must be committed.
-    """
+    """Return the last record's time in µs, the clock jumps and the session's last seq. `upto` is the last, committed frame."""
     last_stored_at_us, covered, [state], jumps = await retry_until(
         math.inf, partial(_ask, log, upto, [SessionStateQuery(session, [], [])]), lambda error: waits(str(error))
     )

@@ -1,11 +1,11 @@
-"""Slows a partition's heavy senders while a replica's background work is behind (``store.backlog``). Rules:
+"""Slows a partition's heavy senders while a replica's background work is behind (``store.pacing``).
 
-1. The replicas are asked only when the log has grown (`FrameCutter.has_grown`), so a lightly used system sends nothing.
-2. A connection that exceeds the limit (``protocol.replication.sender_limit``) is not read for a moment. Frames are not delayed,
-   so no store looks slow, and the records that free space still pass.
-3. A worker is not slowed, because it also serves light users, and its load follows that of other clients.
-4. While the log grows and the cache of sessions overflows, no replica defers its indexing. Each of that many sessions needs its
-   own rows on disk, so deferring would accept a load that the stores cannot sustain, and halve the rate later.
+- The replicas are asked only when the log has grown (`FrameCutter.has_grown`), so a lightly used system sends nothing.
+- A connection that exceeds the limit (``protocol.replication.sender_limit``) is not read for a moment. Frames are not delayed,
+  so no store looks slow, and the records that free space still pass.
+- A worker is not slowed, because it also serves light users, and its load follows that of other clients.
+- While the log grows and the cache of sessions overflows, no replica defers its indexing. Each of that many sessions needs its
+  own rows on disk, so deferring would accept a load that the stores cannot sustain, and halve the rate later.
 """
 
 import asyncio
@@ -43,7 +43,6 @@ class Throttle:
         self._paused: dict[Connection, asyncio.TimerHandle] = {}
 
     async def run(self) -> None:
-        """Watch for as long as the process lives."""
         while True:
             await self._cutter.has_grown.wait()
             self._cutter.has_grown.clear()

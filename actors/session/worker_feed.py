@@ -1,14 +1,16 @@
-"""Serves handler workers' FEED, DISMISS and BLOCKED requests, as ``protocol.delivery.feeds`` directs."""
+"""Serves workers' FEED, DISMISS and BLOCKED (``protocol.delivery.feeds``), and CONTEST and BEGUN (``delivery.contests``)."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 
 from trilogue import wire
 from trilogue.actors.net.connection import Connection
+from trilogue.actors.protocol.delivery.contests import CONTESTS_MAX, Begun, Contests
 from trilogue.actors.protocol.delivery.feeds import FeedResponse, WorkerSlot
 from trilogue.actors.protocol.delivery.shares import pack_shares
 from trilogue.actors.protocol.format.blocks import Messages
+from trilogue.actors.protocol.format.marks import NO_SETBACKS
 from trilogue.actors.protocol.format.refusals import Code
-from trilogue.actors.protocol.format.setbacks import NO_SETBACKS
+from trilogue.actors.protocol.ids import check_session
 from trilogue.actors.runtime.process import aligned_delay_s, guarded
 from trilogue.actors.runtime.tasks import Timer
 from trilogue.actors.session.open_partition import OpenPartition
@@ -25,8 +27,6 @@ def blocking_calls_in(partition: OpenPartition) -> dict[str, list[BlockingCall]]
 
 
 class WorkerFeed:
-    """Sends one partition's newly committed runs to the workers that own their shares."""
-
     def __init__(self, partition: OpenPartition, on_request: Callable[[Connection, WorkerSlot], None]) -> None:
         self._on_request = on_request
         self._partition = partition
@@ -72,3 +72,42 @@ class WorkerFeed:
             connection.reply(request, (turn, upto, pages, pack_shares(shares), setbacks))
         if self._feeds.is_kept and not self._timer.is_set:
             self._timer.after(aligned_delay_s(self._partition.limits.feed_tick_ms / 1000))
+
+
+class ContestedCommits:
+    def __init__(self, partition: OpenPartition, *, is_takeover: bool) -> None:
+        self._partition = partition
+        self._contests = Contests(partition.limits, partition.now_ms(), is_takeover=is_takeover)
+        self._timer = Timer(guarded(lambda: self._respond(self._contests.open)))
+
+    def contest(self, connection: Connection, request: wire.Contest) -> None:
+        group, session = request.group, request.session
+        check_session(group)
+        self._partition.check_session(session)
+        if len(self._contests.open) >= CONTESTS_MAX:
+            connection.refuse(request.id, Code.UNAVAILABLE, "too many cancellations wait for the answers of workers")
+            return
+        question, workers = self._contests.ask(connection, request.id, group, session, request.number, self._partition.now_ms())
+        for worker in workers:
+            worker.send(wire.Contested([question]))
+        self._respond([question.ticket])
+
+    def begun(self, connection: Connection, request: wire.Begun) -> None:
+        answers = [(ticket, Begun(seq, timer, due_us)) for ticket, seq, timer, due_us in request.answers]
+        now_ms = self._partition.now_ms()
+        connection.reply(request.id, self._contests.answered(connection, request.group, request.worker, answers, now_ms))
+        self._respond(dict(answers))
+
+    def joined(self, connection: Connection, slot: WorkerSlot) -> None:
+        """Note a worker's FEED request, before it gets a response."""
+        if questions := self._contests.joined(connection, slot.group, slot.worker, self._partition.now_ms()):
+            connection.send(wire.Contested(questions))
+
+    def lost(self, connection: Connection) -> None:
+        self._contests.lost(connection, self._partition.now_ms())
+
+    def _respond(self, tickets: Iterable[int]) -> None:
+        for contest in self._contests.due(tickets, self._partition.now_ms()):
+            contest.source.reply(contest.request, contest.begun)
+        if self._contests.open and not self._timer.is_set:
+            self._timer.after(self._partition.limits.feed_tick_ms / 1000)

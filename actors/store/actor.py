@@ -5,7 +5,7 @@
 
 - All pending writes share one `append` and one `fdatasync`, after which the responses are sent (``write_queue``).
 - Reads run in a dedicated thread and see only committed frames.
-- When the disk is nearly full (or Redis is out of memory), the store has its writers refuse new messages (``space_keeper``). If
+- When the disk is nearly full (or Redis is out of memory), the store has its writers refuse new messages (``disk_reports``). If
   even its reserve runs out, it refuses appends and fences but serves reads. Once space is available, the process then exits,
   and the restarted process reopens the journal.
 - If the journal cannot be opened, every request is refused and `status` gives the reason. The process exits when a retry may
@@ -54,11 +54,10 @@ from trilogue.actors.runtime.tasks import shielded
 from trilogue.actors.status import StoreStatus
 from trilogue.actors.store.acceptor import Acceptor, set_aside
 from trilogue.actors.store.contents import StoreContents
-from trilogue.actors.store.disk_meter import DiskMeter
+from trilogue.actors.store.disk_reports import DiskMeter, SpaceKeeper
 from trilogue.actors.store.opening import Watched, check_identity, lock_when_free, open_journal, watch_unusable_store
 from trilogue.actors.store.reader import StoreReader, read_if_awaited
 from trilogue.actors.store.scrubber import FramesOnDisk, Scrubber
-from trilogue.actors.store.space_keeper import SpaceKeeper
 from trilogue.actors.store.write_queue import WriteBatch, WriteQueue
 
 logger = logging.getLogger(__name__)
@@ -132,7 +131,6 @@ class StoreActor:
             self._lock.release()
 
     async def status(self) -> StoreStatus:
-        """Return the store's state for `trilogue status`."""
         journal = self._journal
         damage = journal.damage[:BAD_REPORTED_MAX] if journal is not None else []
         return {
@@ -296,7 +294,6 @@ class StoreActor:
             self._settled.set_result(None)
 
     async def _open(self) -> Journal:
-        """Open the journal and set `_held` to its contents."""
         self._lock = await lock_when_free(self._config)
         identity = check_identity(self._config)
         await asyncio.to_thread(self._open_acceptor, Path(self._config.directory))
@@ -451,7 +448,6 @@ class StoreActor:
             link.send(wire.NotStored(partition, epoch, int(Code.DEPOSED), text))
 
     def _note_heard(self, partition: int, link: Connection) -> None:
-        """Record that the partition's writer has just sent a message over `link`."""
         now_ms = self._loop.time() * 1000
         heard = self._heard.get(partition)
         if heard is not None and heard.link is link:

@@ -1,11 +1,11 @@
-"""Chooses among the systems of one user. A *project* is a directory in which `trilogue dev` has run. Rules:
+"""Chooses among the systems of one user. A *project* is a directory in which `trilogue dev` has run.
 
-1. Each `trilogue dev` writes a record, and locks it while it runs. Each `trilogue up` records its data directory, and writes
-   the user's run file unless that names another running system. So systems may stop or be killed in any order.
-2. Inside a project, the default is the system on that project's data. If there is none, the candidates are the systems of `up`
-   that do not have another project's data. Elsewhere, they are all running `trilogue dev` and all systems of `up`.
-3. Of several candidates, the default is the one with the id that the client already knows, or else the only one that runs.
-   Otherwise there is no default, and the error lists them.
+- Each `trilogue dev` writes a record, and locks it while it runs. Each `trilogue up` records its data directory, and writes the
+  user's run file unless that names another running system. So systems may stop or be killed in any order.
+- Inside a project, the default is the system on that project's data. If there is none, the candidates are the systems of `up`
+  that do not have another project's data. Elsewhere, they are all running `trilogue dev` and all systems of `up`.
+- Of several candidates, the default is the one with the id that the client already knows, or else the only one that runs.
+  Otherwise there is no default, and the error lists them.
 """
 
 import contextlib
@@ -48,7 +48,6 @@ def records_directory() -> Path | None:
 
 
 def all_projects() -> list[Project]:
-    """Return the readable records: first those that are running, and then the newest."""
     found, records = [], records_directory()
     with contextlib.suppress(OSError):
         for path in records.glob("*.json") if records is not None else ():
@@ -122,7 +121,6 @@ def default_run_file(system: str | None = None) -> Path | None:
 
 
 def several_systems(addresses: dict[str, list[str]]) -> UsageError:
-    """Return the error for a choice among the systems with these data directories or names."""
     listed = ", ".join(f"{data} (at {its[0]})" if its else data for data, its in sorted(addresses.items()))
     return UsageError(
         f"several systems could be meant: {listed}; name one with --data DIR in a command, address= in a program, "

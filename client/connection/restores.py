@@ -1,9 +1,9 @@
-"""Notices that the system was restored from a backup while a client was open. Rules:
+"""Notices that the system was restored from a backup while a client was open.
 
-1. The first start of a backup gives the system a new, random *restore id*, which its actors report in each handshake. Nothing
-   else changes the id. Unlike an epoch, it also tells two restores of one backup apart.
-2. A restored system reuses seqs, frames, epochs and layouts, so all that the client and its program know may be wrong. A client
-   therefore serves one restore id. It uses no connection that reports another one, and ends with `ProofOfLoss`.
+- The first start of a backup gives the system a new, random *restore id*, which its actors report in each handshake. Nothing
+  else changes the id. Unlike an epoch, it also tells two restores of one backup apart.
+- A restored system reuses seqs, frames, epochs and layouts, so all that the client and its program know may be wrong. A client
+  therefore serves one restore id. It uses no connection that reports another one, and ends with `ProofOfLoss`.
 """
 
 from collections.abc import Callable
@@ -11,7 +11,7 @@ from typing import Final
 
 from trilogue.actors.net.connection import Connection
 from trilogue.actors.protocol.errors import ProofOfLoss
-from trilogue.actors.protocol.format.setbacks import NO_SETBACKS, Setbacks
+from trilogue.actors.protocol.format.marks import NO_SETBACKS, Setbacks
 
 RESTORED: Final = (
     "the system was restored from a backup, so messages that this client has sent or read may be gone, and their seqs are used "
@@ -20,8 +20,6 @@ RESTORED: Final = (
 
 
 class RestoreWatch:
-    """Compares the restore id of each of a client's connections with that of the first."""
-
     def __init__(self) -> None:
         self.restore_id: str | None = None  # None until an actor has been reached, and "" if the system was never restored.
         self.has_noticed = False
@@ -45,10 +43,8 @@ class RestoreWatch:
         return not self.has_noticed
 
     def learn(self, setbacks: object) -> None:
-        """Note the `Setbacks` that a writer has sent."""
         self.setbacks = self.setbacks.including(Setbacks.of(setbacks))
 
     def check(self) -> None:
-        """Raise `ProofOfLoss` if a restore was noticed."""
         if self.has_noticed:
             raise ProofOfLoss(RESTORED)

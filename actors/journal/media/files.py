@@ -35,7 +35,6 @@ from trilogue.actors.status import MediumStatus
 IDENTITY: Final = "store.json"
 IOVECS_MAX = 1024  # Linux's IOV_MAX
 KEPT_FILES_MAX: Final = 8
-"""The maximum number of segment files that are kept open for reads of individual records."""
 ZEROED_BYTES: Final = 256 * 1024
 ZEROING_APPEND_BYTES = range(1024, 48 * 1024)
 """Smaller appends rarely reach a new block. For larger ones, writing each block twice costs more than the metadata."""
@@ -76,7 +75,6 @@ class FilesMedium:
     # ------------------------------------------------------------------ the identity
 
     def read_identity(self) -> bytes | None:
-        """Return the contents of `store.json`, or None if it does not exist."""
         try:
             return (self.directory / IDENTITY).read_bytes()
         except FileNotFoundError:
@@ -90,7 +88,6 @@ class FilesMedium:
             path.unlink(missing_ok=True)
 
     def write_identity(self, identity: Identity) -> None:
-        """Durably replace `store.json`."""
         temporary = self.directory / f"{IDENTITY}.tmp"
         try:
             with open(temporary, "wb", opener=private) as file:
@@ -110,10 +107,7 @@ class FilesMedium:
         return segments_in(self.directory)
 
     def sync(self, segment: int) -> int:
-        """Sync the file, drop its cached pages and return its size.
-
-        The pages are dropped because a failed sync can leave cached pages that look clean but differ from the disk.
-        """
+        """The cached pages are dropped because a failed sync can leave some that look clean but differ from the disk."""
         path = segment_path(self.directory, segment)
         fd = self._open(path, 0)
         try:
@@ -162,7 +156,6 @@ class FilesMedium:
             raise _unreadable(error, path, offset) from error
 
     def damaged(self, segment: int, offset: int, what: str) -> Corrupt:
-        """Return a `Corrupt` error that names the file."""
         return _corrupt(segment_path(self.directory, segment) if segment else self.directory / IDENTITY, offset, what)
 
     # ------------------------------------------------------------------ writing
@@ -278,7 +271,6 @@ class FilesMedium:
         self.capacity = capacity
 
     def draft(self, segment: int) -> FileDraft:
-        """Start a new version of the segment in a temporary file."""
         return FileDraft(self.directory, segment, self._close_kept, self.reserve)
 
     # ------------------------------------------------------------------ monitoring
@@ -344,11 +336,9 @@ class FileDraft:
         return os.fstat(fd).st_size
 
     def read(self, segment: int, offset: int, size: int, *, cached: bool = True) -> bytes:
-        """Read from the new file."""
         return _read_all(self._file.fileno(), self._temporary, offset, size)
 
     def damaged(self, segment: int, offset: int, what: str) -> Corrupt:
-        """Return a `Corrupt` error that names the temporary file."""
         return _corrupt(self._temporary, offset, what)
 
     def take_place(self) -> None:
@@ -379,13 +369,11 @@ def segment_path(directory: Path, segment: int) -> Path:
 
 
 def segments_in(directory: Path) -> list[int]:
-    """Return the numbers of the segment files in a directory, in order."""
     found = (_NAME.fullmatch(name) for name in os.listdir(directory))
     return sorted(int(match[1]) for match in found if match)
 
 
 def disk_error(error: OSError, what: str) -> JournalFull | JournalBroken:
-    """Convert an `OSError` from a write or sync to `JournalFull` if space ran out, and to `JournalBroken` otherwise."""
     if error.errno in _FULL:
         return JournalFull(f"{what}: {error.strerror}; free some space, then start the store again")
     return JournalBroken(f"{what}: {error.strerror}; {_ENDS}")

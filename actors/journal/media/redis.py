@@ -34,9 +34,7 @@ from zlib_ng.zlib_ng import crc32
 
 from trilogue.actors.config import Credentials
 from trilogue.actors.journal.identity import encode_identity, unusable
-from trilogue.actors.journal.media.memory_draft import MemoryDraft
 from trilogue.actors.journal.media.redis_address import WITNESS, RedisAddress, RedisClusterNode
-from trilogue.actors.journal.media.redis_reserve import RedisReserve
 from trilogue.actors.journal.media.redis_server import (
     GET_SYNC_SETTINGS,
     CheckedRedisServer,
@@ -44,13 +42,14 @@ from trilogue.actors.journal.media.redis_server import (
     RedisConnection,
     RedisConnectionLost,
     RedisErrorReply,
+    RedisReserve,
     Word,
     check_replicas,
     is_synced,
     not_durable_message,
     sync_problem,
 )
-from trilogue.actors.journal.medium import Buffer, Identity, JournalBroken, JournalFull
+from trilogue.actors.journal.medium import Buffer, Identity, JournalBroken, JournalFull, MemoryDraft
 from trilogue.actors.protocol.errors import Corrupt, ServerUnusable, Unavailable
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
 from trilogue.actors.runtime import system_calls
@@ -118,7 +117,6 @@ return 1
 
 
 def store_key(cluster: str, name: str) -> str:
-    """Return the Redis key of a store's hash."""
     return f"trilogue:{{{cluster[:ID_CHARACTERS]}/{name}}}"
 
 
@@ -187,8 +185,6 @@ def write_witness(directory: Path, witness: Witness, *, durably: bool) -> None:
 
 
 class RedisMedium:
-    """The log of the store `name` on a Redis server."""
-
     def __init__(
         self,
         address: RedisAddress,
@@ -240,7 +236,6 @@ class RedisMedium:
     # ------------------------------------------------------------------ the identity
 
     def read_identity(self) -> bytes | None:
-        """Return the `identity` field of the store's hash."""
         stored: bytes | None = self._reads.ask("HGET", self._key, "identity")
         self._store = _store_in(stored) or self._store
         return stored
@@ -309,7 +304,6 @@ class RedisMedium:
     # ------------------------------------------------------------------ reading
 
     def segments(self) -> list[int]:
-        """Return the segment numbers, based on the count in the store's hash."""
         return list(range(1, int(self._reads.ask("HGET", self._key, "segments") or 0) + 1))
 
     def sync(self, segment: int) -> int:

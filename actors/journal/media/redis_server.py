@@ -11,6 +11,9 @@
 - All keys of a store are in one hash slot. The node with that slot is looked up when the store connects. If the slot moves
   later, commands get the `RedisErrorReply` MOVED. If the node in the URL is gone or has become a replica, the other known
   cluster nodes are tried.
+
+Memory cannot be set aside on a server. Instead, a store may exceed the server's `maxmemory` by the size of its reserve
+(``protocol.replication.disk_space``).
 """
 
 import contextlib
@@ -30,6 +33,7 @@ from trilogue.actors.config import Credentials
 from trilogue.actors.journal.media.redis_address import RedisAddress, RedisClusterNode
 from trilogue.actors.net.tls import read_pem
 from trilogue.actors.protocol.errors import ServerUnusable
+from trilogue.actors.protocol.replication.disk_space import METADATA_BYTES, DiskUsage, reserve_bytes
 from trilogue.actors.runtime.forks import keep_from_children
 
 type Word = bytes | str | int
@@ -49,10 +53,7 @@ class RedisErrorReply(NamedTuple):
 
 
 def _authority(ca_file: str) -> dict[str, str | None]:
-    """Return redis-py's option for the CA certificate.
-
-    The option is normally the file's path. If `read_pem` had to clean up the file's text, the option is the cleaned text.
-    """
+    """Return the file's path for redis-py, or else its cleaned text if `read_pem` had to clean it up."""
     with contextlib.suppress(OSError):  # An unreadable file is reported later, by the first attempt to connect.
         if ca_file and (pem := read_pem(ca_file)) != Path(ca_file).read_bytes() and b"BEGIN CERTIFICATE" in pem:
             return {"ssl_ca_data": pem.decode("ascii", "ignore")}
@@ -161,7 +162,6 @@ class RedisConnection:
         return text
 
     def close(self) -> None:
-        """Close the connection permanently."""
         self.lost = True
         with contextlib.suppress(exceptions.RedisError, OSError):
             self._connection.disconnect()
@@ -221,10 +221,7 @@ def _line(error: Exception) -> str:
 
 
 class CheckedRedisServer:
-    """The Redis node that holds a store's keys.
-
-    `promise` is the `RedisServerInfo` that the node last reported. `nodes` lists all nodes of its Redis Cluster.
-    """
+    """The node with a store's keys. `promise` is what it last reported, and `nodes` lists all nodes of its cluster."""
 
     def __init__(self, link: RedisConnection, promise: RedisServerInfo, nodes: Sequence[RedisClusterNode]) -> None:
         self.link = link
@@ -276,10 +273,7 @@ class CheckedRedisServer:
 def _locate(
     link: RedisConnection, key: bytes, known: Sequence[RedisClusterNode]
 ) -> tuple[list[RedisClusterNode], tuple[str, int]]:
-    """Return the cluster's nodes, and the address of the node that holds `key`.
-
-    If `known` is not empty, the cluster must contain at least one of those nodes.
-    """
+    """Return the cluster's nodes, which must include one of any `known` ones, and the address of the node with `key`."""
     ranges = _slots(link)
     nodes = [node for _, _, some in ranges for node in some]
     if known and not {node.name for node in known} & {node.name for node in nodes}:
@@ -332,7 +326,6 @@ class RedisServerInfo(NamedTuple):
 
     @property
     def bytes_free(self) -> int | None:
-        """The free memory in bytes, or None if `maxmemory` is not set."""
         return max(0, self.memory_max - self.memory_used) if self.memory_max else None
 
     @property
@@ -465,3 +458,35 @@ def _version(info: dict[str, str]) -> str:
 def _fields(report: object) -> dict[str, str]:
     text = report.decode(errors="replace") if isinstance(report, bytes) else str(report)
     return dict(line.split(":", 1) for line in text.splitlines() if ":" in line and not line.startswith("#"))
+
+
+class RedisReserve:
+    """Counts what a store has appended since its server last had room."""
+
+    def __init__(self) -> None:
+        self._server = DiskUsage(0, 0)
+        self._allowed_bytes = METADATA_BYTES
+        self._taken_bytes = 0
+
+    def note(self, server: RedisServerInfo) -> None:
+        self._server = DiskUsage(server.memory_max, server.bytes_free or 0)
+        if server.has_room:
+            self._taken_bytes = 0
+
+    def take(self, size: int) -> bool:
+        """Return whether `size` more bytes may be appended beyond `maxmemory`, and count them if so."""
+        if self._taken_bytes + size > self._allowed_bytes:
+            return False
+        self._taken_bytes += size
+        return True
+
+    def maintain(self, segment_bytes: int, used_bytes: int, logs: int) -> DiskUsage | None:
+        """Adapt the allowance to the journal, and return the server's usage, or None if it has no `maxmemory`."""
+        server = self._server
+        if not server.total_bytes:
+            return None
+        self._allowed_bytes = reserve_bytes(server.total_bytes, segment_bytes, used_bytes, logs)
+        return server._replace(free_bytes=-self._taken_bytes) if self._taken_bytes else server
+
+    def make_room(self) -> None:
+        """Do nothing, because the store's files are not on the server."""

@@ -71,8 +71,6 @@ FOLD = 17
 OMITTED = 18
 THINNED = 20
 FORMED = 32
-NO_BODIES: Final = 0
-"""As the size of a page, says that the reader needs only senders and erasures. The page may then have empty bodies."""
 EDIT_FORMS = {FORMED + form: form for form in BodyForm if form}
 """Maps each kind that tells readers an edit's form to that form. These kinds are never stored."""
 EDITS = {RUN: "", REPLACED: "replaced", ERASED: "erased", **dict.fromkeys(EDIT_FORMS, "replaced")}
@@ -94,8 +92,6 @@ RUN_FIELDS: Final = 8
 
 
 class Run(NamedTuple):
-    """Consecutive messages of one sender in one session."""
-
     kind: int
     session: str
     sender_id: str
@@ -107,7 +103,6 @@ class Run(NamedTuple):
 
     @property
     def headers(self) -> Sequence[bytes]:
-        """The packed headers of each message, or nothing if no message has any."""
         return ()
 
 
@@ -118,7 +113,6 @@ class HeadedRun(Run):
 
     @property
     def headers(self) -> Sequence[bytes]:
-        """The packed headers of each message."""
         return self[-1]
 
     def __repr__(self) -> str:
@@ -151,8 +145,6 @@ class Alias(NamedTuple):
 
 
 class TrimRecord(NamedTuple):
-    """A log record that removes the session's messages below the seq `before`."""
-
     kind: int
     session: str
     before: int
@@ -160,8 +152,6 @@ class TrimRecord(NamedTuple):
 
 
 class LowWatermark(NamedTuple):
-    """A log record that removes all messages, of every session, in the frames up to `upto`."""
-
     kind: int
     upto: int
     stored_at_us: int
@@ -214,10 +204,7 @@ class Properties(NamedTuple):
     revision: int = 0  # incremented by each edit and by each change of the other fields
 
     def exists_at(self, last_seq: int) -> bool:
-        """Return whether the session exists, given its last seq.
-
-        It exists if it was created or got a message since its last deletion.
-        """
+        """Return whether a session with this last seq was created, or got a message, since its last deletion."""
         return bool(self.content_type) or last_seq > self.after
 
     @property
@@ -230,8 +217,6 @@ NO_PROPERTIES = Properties()
 
 
 class Revised(NamedTuple):
-    """A log record that sets the session's properties."""
-
     kind: int
     session: str
     properties: Properties
@@ -343,7 +328,6 @@ def items_in(record: Any) -> list[Any]:
 
 
 def run_starts(batch: Batch) -> list[int]:
-    """Return the row with which each of the batch's runs begins."""
     sessions, rows = batch.sessions, len(batch.bodies)
     is_new: Iterable[object] | None = None
     if isinstance(sessions, list) and all(is_new := [*map(ne, sessions[1:], sessions)]):
@@ -517,7 +501,6 @@ _LAYOUTS: Final = {
 
 
 def stored_at_of(item: list[Any]) -> int:
-    """Return the time in a record's array."""
     stored_at_us: int = item[STORED_AT_US] if item[KIND] in (RUN, KEYED, GONE) else unpack_record(item).stored_at_us
     return stored_at_us
 
@@ -545,7 +528,6 @@ def readable_run(item: Sequence[Any]) -> Run:
 
 
 def size_of(run: Run) -> int:
-    """Return the total size of a run's bodies and headers, in bytes."""
     size = sum(map(len, run[BODIES]))
     return size if len(run) == RUN_FIELDS else size + sum(map(len, run.headers))
 

@@ -19,16 +19,12 @@ Source = Hashable
 
 
 class SubmittedEvent(NamedTuple):
-    """A client has submitted a batch, which `check_submit` has accepted."""
-
     source: Source
     message: wire.Submit
     now_us: int
 
 
 class WrittenEvent(NamedTuple):
-    """A conditional write has arrived, whose runs `check_runs` has accepted."""
-
     source: Source
     runs: list[list[Any]]
     now_us: int
@@ -70,10 +66,7 @@ class StoredSessionState(NamedTuple):
 
 
 class LookupResultEvent(NamedTuple):
-    """A store's response to a `LookupEffect`.
-
-    `told` has one state for each query in `asked`, or only for the first few queries. It is None if no store responded.
-    """
+    """`told` has one state for each query in `asked`, or only for the first few queries. It is None if no store responded."""
 
     asked: list[SessionStateQuery]
     told: list[StoredSessionState] | None
@@ -165,7 +158,6 @@ class Retry(NamedTuple):
 
     @property
     def last_n(self) -> int:
-        """The number of the run's last message."""
         return self.first_n + len(self.bodies) - 1
 
 
@@ -177,8 +169,6 @@ class LogRecordEvent(NamedTuple):
 
 
 class RecordCommittedEffect(NamedTuple):
-    """The record that `waiter` wanted to log is committed."""
-
     waiter: Any
     record: tuple[Any, ...]
 

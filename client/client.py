@@ -65,13 +65,13 @@ from trilogue.client.outbox.bulk_input import (
     Messages,
     Senders,
     as_bytes,
-    check_size,
     read_messages,
     with_headers,
 )
 from trilogue.client.outbox.bulk_posts import Waiter
 from trilogue.client.outbox.deadlines import Deadlines, check_deadline
 from trilogue.client.outbox.failures import AnyFuture, error_in, is_seen, mark_seen
+from trilogue.client.outbox.input_sizes import check_size
 from trilogue.client.outbox.outbox import Outbox
 from trilogue.client.outbox.partition_flow import PartitionFlow
 from trilogue.client.outbox.sqlite_file import OutboxOnDisk

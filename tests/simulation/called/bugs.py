@@ -4,6 +4,7 @@ from handled.bugs import Bug
 
 from trilogue.actors.protocol.delivery.result_waiters import ResultWaiters
 from trilogue.actors.session.call_results import CallResults
+from trilogue.actors.session.open_partition import OpenPartition
 from trilogue.commits.commit import HandlerCommit
 from trilogue.durable.handlers.method_runner import ActorRunner
 from trilogue.durable.workers.calls.handler_call import HandlerCall
@@ -45,10 +46,10 @@ BUGS = {
         "timers = self.timers.finished()",
         "self.timers.finish_event(); timers = self.timers.finished()",
     ),
-    "an error is not a result": Bug(1, Failures, "_give_up", "commit, answer.results)", "commit, {})"),
+    "an error is not a result": Bug(1, Failures, "_give_up", "commit, results, self._limits)", "commit, {}, self._limits)"),
     "an error drops the results before it": Bug(10, failed_events, "_answered", "{**results, **answers}", "answers"),
     "an error is not sent to on_error": Bug(3, Failures, "_give_up", "[*sends, *answer.sends]", "sends"),
-    "a result is not sent to reply_to": Bug(3, ActorRunner, "_finish", "running.sender_id).reply_to", "'').reply_to"),
+    "a result is not sent to reply_to": Bug(3, ActorRunner, "_finish", "_receivers_in(running, call).reply_to", "None"),
     "an actor's own schedule is lost": Bug(2, ActorRunner, "schedule_own", "scheduled_calls.apply(", "(lambda *_: None)("),
     # the SessionActor
     "a repeated call gets no lookup": Bug(10, ResultWaiters, "acked", "if duplicate:", "if False:"),
@@ -66,13 +67,13 @@ BUGS = {
         "early = {seq: await self._archived(archive, seq, 0) for seq in seqs}; commit = await ",
         (("older = await self._archived(archive, seq, identity)", "older = early[seq]"),),
     ),
-    "a lookup gives up on a trimmed commit": Bug(2, CallResults, "_newest_commit", "tried = head", "break"),
+    "a lookup gives up on a trimmed commit": Bug(2, OpenPartition, "newest_body", "tried = head", "break"),
     "a lookup reads only the newest archive": Bug(10, CallResults, "_archived", "found = results", "break"),
     "an absent call is reported after its ack": Bug(
         43,
         CallResults,
         "_find",
         "await self._partition.load([session], lambda heads: self._answer_absent(lookup, heads[0]))",
-        "head = await self._head(session); await self._newest_commit(commits); self._answer_absent(lookup, head)",
+        "head = await self._head(session); await self._partition.newest_body(commits); self._answer_absent(lookup, head)",
     ),
 }

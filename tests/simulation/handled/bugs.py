@@ -129,7 +129,7 @@ BUGS = {
     "stored attempts are forgotten": Bug(1, Failures, "after_failure", "before.attempts,", "0,"),
     "a dead letter is not sent": Bug(1, Failures, "_give_up", "[*sends, (target, encoded)]", "sends"),
     "a dead letter's event is not skipped": Bug(1, Failures, "_give_up", "skipped()", "retried()"),
-    "an unresponsive worker keeps its partition": Bug(222, Feeds, "_first", "one.since_ms <= silent_ms", "False"),
+    "an unresponsive worker keeps its partition": Bug(222, Feeds, "_assign", "one.since_ms > silent_ms", "True"),
 }
 # These are detected only if workers divide a partition.
 SHARES_BUGS = {
@@ -158,7 +158,7 @@ BACKLOG_BUGS = {
 }
 
 LOG_BUGS = {
-    "spent chunks are known only in memory": Bug(6, commit_codec, "_guarded", "logs.spent or None", "None"),
+    "spent chunks are known only in memory": Bug(6, commit_codec, "_folded", "logs.spent or None", "None"),
     "cached timers serve any manifest": Bug(30, StateCache, "_get", " or entry.manifest != manifest", ""),
     "the last spent chunk stays": Bug(0, LogsWrite, "stored", "old.last_seq + 1", "old.last_seq"),
 }

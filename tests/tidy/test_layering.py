@@ -60,9 +60,9 @@ def test_protocol_is_pure(path: Path) -> None:
     # `sys` is for `intern`, and `datetime` for `timedelta`.
     own = {
         "caller_warnings.py": {"inspect", "warnings"},
-        "evicted_keys.py": {"numpy"},
         "grants.py": {"sys"},
         "plain_numbers.py": {"datetime"},
+        "uncached_filters.py": {"numpy"},
     }.get(path.name, set())
     assert {name.partition(".")[0] for name in foreign} <= ALLOWED_IN_PROTOCOL | own
 

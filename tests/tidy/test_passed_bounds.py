@@ -29,6 +29,7 @@ EXCEPTIONS = {
     "FIRST_PROCESS_OUTPUT": NO_BOUND + "a path that the whole machine shares",
     "BATCH_MESSAGES": "pages are cut by functions without limits, and each random page must have several batches",
     "SORTED_MESSAGES_MIN": NO_BOUND + "the size from which a page is worth sorting",
+    "GROUP_BYTES": NO_BOUND + "the size up to which blocks are joined",
     "REQUEST_MEMBERS_MAX": "the real bound needs a room of more than 10,000 members",
     "FROZEN_S": "the rules of health have no limits, and the test would wait on a real clock",
     "READER_LAG_S_MAX": "likewise",

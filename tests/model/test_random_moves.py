@@ -111,6 +111,8 @@ def test_each_exception_of_the_manual_is_real(tmp_path) -> None:
         old.client.write("written", b"first", n=1)
         old.client.trim("written", before=2)
         old.client.send_batch("batch", [b"a", b"b"])
+        old.client.send("order", b"for a handler")
+        old.start_workers()
         old.keep(EXPIRING, 1)
         _, cursor = old.follow(None)
         token = new_token(old.test.token, Rights("ann", read=[Prefix("")]))
@@ -121,7 +123,7 @@ def test_each_exception_of_the_manual_is_real(tmp_path) -> None:
                 return client.heads(["room"])
 
         differences = {
-            "sender_id": lambda system: system.client.history("room")[0].sender_id,
+            "sender_id": lambda system: system.client.history("mail")[0].sender_id,
             "n": lambda system: system.client.write("written", b"second", n=2).seq,
             "revision": lambda system: system.client.edits("room")[0].revision,
             "Cursors": lambda system: bool(system.follow(cursor)),

@@ -175,8 +175,9 @@ class Link:
         if isinstance(message, wire.Reply) and side == 0:
             then = self.replies.pop(message.id, None)
             if then is not None:
-                is_page = self._asked.pop(message.id, None) is wire.History and not message.code
-                decode = wire.value_decoder(wire.History) if is_page else partial(msgpack.unpackb, strict_map_key=False)
+                kind = self._asked.pop(message.id)
+                is_page = kind in (wire.History, wire.Pages) and not message.code
+                decode = wire.value_decoder(kind) if is_page else partial(msgpack.unpackb, strict_map_key=False)
                 then([message.code, decode(message.value)])
             return
         self.ends[side].on_message(self, message)

@@ -20,7 +20,6 @@ from types import FunctionType
 HERE = Path(__file__).parent
 INSTRUMENTED = {
     "hello": (
-        "actors.net.authentication",
         "actors.net.byte_stream",
         "actors.net.connection",
         "actors.net.frame_reader",

@@ -217,8 +217,8 @@ class Await(Message, tag=102):
         return (session for session, _, _ in self.calls)
 
 
-class OwnCall(Request[bytes | tuple[HistoryPage, int] | dict[str, Any] | None], tag=110):
-    """Returns the call's body, or with a `group`, a HISTORY of its events. It is None unless the call is the token's own.
+class OwnCall(Request[bytes | tuple[list[bytes] | int, int] | dict[str, Any] | None], tag=110):
+    """Returns the call's body, or with a `group`, a page of its events. It is None unless the call is the token's own.
 
     With a `limit` of None, it returns the call's `Standing` as a map, which a token that may read the actor gets for any call.
     """

@@ -168,7 +168,7 @@ def test_messages_that_the_feed_skipped_are_read() -> None:
 def test_messages_behind_a_failing_timer_are_searched_but_not_run() -> None:
     one = Driver()
     assert one.load(FIRST._replace(timers={"t": (1, b"")}, parked=Parked("failed", 1, 1, "t"))) is Phase.SEARCHING
-    assert one.after(one.core..searched, one.effect, [message(2)]) is Phase.IDLE
+    assert one.after(one.core.failed_calls.searched, one.effect, [message(2)]) is Phase.IDLE
 
 
 def test_a_forgotten_session_deletes_its_past_before_it_runs() -> None:

@@ -2,7 +2,7 @@
 
 A call with a journal is replayed before the commit that ends it, and before the first that suspends it. That commit waits. The
 replay is a trial (``trials``) of the commit before, as after a crash: it runs no step, and changes nothing. Only a difference
-counts. The call goes on as it would in production, and the test gets the reason.
+counts. The call continues as it would in production, and the test gets the reason.
 """
 
 import asyncio

@@ -9,7 +9,7 @@
 - The attempt can be suspended once each branch is *idle*: it is in a wait, or waits for other branches, and nothing has woken
   or cancelled it, or is on its way to do so. The branches then raise `Superseded`.
 - It is a mistake to wait while a one-way send is pending, because that leaves only when the event ends. But if the journal
-  shows that the event has already waited like that, it goes on, since its past could not be replayed otherwise.
+  shows that the event has already waited like that, it continues, since its past could not be replayed otherwise.
 """
 
 import asyncio

@@ -1,4 +1,4 @@
-"""Tells operators and callers about the failures of calls that go on, and bounds the rate at which workers log failures.
+"""Tells operators and callers about the failures of calls that continue, and bounds the rate at which workers log failures.
 
 **The failing steps** of an attempt (``commits.long_calls``) are in the log and in the call's claim.
 
@@ -8,7 +8,7 @@
   bound applies too.
 
 **The `Stall` of an awaited child** goes into its parent's claim, so that a client which waits for the parent learns of it. The
-parent's method sees nothing. It must go on waiting, because the child is not over.
+parent's method sees nothing. It must keep waiting, because the child is not over.
 
 **The log is bounded,** because any caller can provoke failures. They are of one kind if they are raised at the same line, so a
 flood of one failure does not hide another. Each event loop has its own bound and clock. Beyond the bound, a failed call is

@@ -6,7 +6,7 @@
   and sends, and then abandons the remaining calls. Its shares move to other workers immediately. Only the sessions that it has
   claimed must wait for it.
 - Any internal error stops the worker. The next worker resumes from the stored state.
-- *Divisions.* After a division, the worker starts anew on each new partition, under a new claim token. Its former partitions
+- *Divisions.* After a division, the worker starts again on each new partition, under a new claim token. Its former partitions
   lose all shares, as if it stopped, but their running calls have no time limit. Their dispatchers keep the former names of the
   internal sessions. Each remaining read and write gets the current name as it is executed. A task that needs the ended log just
   ends.
@@ -228,7 +228,7 @@ class HandlerWorker:
         return started
 
     async def _follow_divisions(self, parts: ClientParts, layout: Layout, partitions: list[_PartitionWorker]) -> None:
-        """Publish the notices in partition 0, and start anew after each division."""
+        """Publish the notices in partition 0, and start again after each division."""
         while True:
             first = PartitionAccess(parts, 0, layout)
             publishing = self.tasks.spawn(self.notices.publish(first, first.names_of(self.group.name)), "trilogue-notices")

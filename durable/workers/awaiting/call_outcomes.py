@@ -1,7 +1,7 @@
 """Waits for the outcomes of the calls that a worker's handlers await, and ends their deadlocks.
 
 If the actors `A/1` and `B/1` each await a call to the other, neither call can begin. One of them times out and is cancelled, so
-its caller gets an error, and both go on.
+its caller gets an error, and both continue.
 
 - *Timeout.* A call that has not begun when its timeout ends is cancelled (``commit_io.cancelling``), and then never runs.
 - Once a commit shows that a call has begun, it is awaited without a limit, and without further requests. Any cycle of waiting

@@ -11,7 +11,7 @@ and a lone message takes no more bytes than its fields.
 
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import accumulate, count, repeat
-from operator import itemgetter
+from operator import add, itemgetter
 from typing import Any, Final, Self
 
 from msgspec import Struct
@@ -62,9 +62,9 @@ class Batch(Struct, array_like=True, tag=BATCH, forbid_unknown_fields=True, gc=F
     def sender_ids(self) -> str | list[str]:
         """The column of sender ids."""
         senders, origins = self.senders, self.origins
-        if isinstance(senders, str) and isinstance(origins, str):
-            return senders + origins
-        return [*map(str.__add__, self.listed(senders), self.listed(origins))]
+        if isinstance(origins, str):
+            return senders + origins if isinstance(senders, str) else [sender + origins for sender in senders]
+        return [*map(add, self.listed(senders), origins)]
 
     @property
     def size_bytes(self) -> int:

@@ -8,8 +8,8 @@ Pure: time is passed in. A partition's index is *warm* if the partition's next w
   indexing backlog still grows, the store stops pausing until the backlog has shrunk again. A takeover waits for the index, so
   this keeps its duration independent of the log's length.
 - *Idle stores.* An idle store spends only half of its time on indexes that are not warm. The store may be a restarted spare,
-  and indexing at full speed could slow down the active replicas on its machine. An idle store does all other work without
-  pausing.
+  and indexing at full speed could slow down the active replicas on its machine. It catches up warm indexes and reclaims space
+  without pausing. Nobody waits for the rest, which gets a quarter of the time, because a reader may need the machine.
 - *Bursts.* After a burst of writes, a store still counts as writing for as long as the burst has lasted, from `QUIET_S_MIN` up
   to `QUIET_S_MAX`. The readers of that data come next, and need about as long.
 
@@ -76,7 +76,9 @@ class Pacing:
         if asked:
             return 0.0
         if not busy:
-            return done.took_s if done.other_frames and not done.warm_frames else 0.0
+            if done.other_frames and not done.warm_frames:
+                return done.took_s
+            return 0.0 if done.warm_frames or done.reclaims else RESTS_WHILE_BUSY * done.took_s
         if self._behind_since_s is None or now_s - self._behind_since_s < BEHIND_S:
             return RESTS_WHILE_BUSY * done.took_s
         if self._lowest_frames is not None and done.warm_frames > self._lowest_frames:

@@ -33,6 +33,7 @@ PLAIN_SCHEMA: Final = pa.schema([one.with_type(pa.string()) if one.type == _NAME
 """`SCHEMA` without dictionaries. Those take 30 times as long to convert to Python, and Ray cannot join different ones."""
 
 INT64_MAX: Final = 2**63 - 1
+_TEXT_END: Final = 2**31 - 1
 _POOL: Final = pa.system_memory_pool()
 """It reuses what the program has freed. Arrow's default pool takes fresh huge pages, which the kernel must first clear."""
 
@@ -47,6 +48,8 @@ def table_of(batches: Sequence[ReaderBatch]) -> pa.Table:
     ranks = np.arange(rows := len(owners)) - (np.cumsum(sizes) - sizes)[owners]  # And its number within that batch.
 
     def texts(parts: Sequence[Any]) -> pa.Array:
+        if _is_one_text(parts):
+            return pa.repeat(parts[0], rows, memory_pool=_POOL)
         if list in map(type, parts):
             return pa.array(_listed(parts, sizes), pa.string(), memory_pool=_POOL)
         return pc.take(pa.array(parts, pa.string()), owners, memory_pool=_POOL)
@@ -58,11 +61,15 @@ def table_of(batches: Sequence[ReaderBatch]) -> pa.Table:
         return values + ranks * np.array([type(part) is not list for part in parts])[owners] if counts_up else values
 
     names = texts(senders)
+    if _is_one_text(origins):  # Appending is three times as fast as joining.
+        sender_ids = pc.binary_replace_slice(names, _TEXT_END, _TEXT_END, origins[0], memory_pool=_POOL)
+    else:
+        sender_ids = pc.binary_join_element_wise(names, texts(origins), "", memory_pool=_POOL)
     columns = [
         texts(sessions),
         numbers(seqs, counts_up=True),
         names,
-        pc.binary_join_element_wise(names, texts(origins), "", memory_pool=_POOL),
+        sender_ids,
         numbers(ns, counts_up=True),
         pa.array(numbers(sent_at_us), _TIME),
         pa.array(numbers(stored_at_us), _TIME),
@@ -70,6 +77,10 @@ def table_of(batches: Sequence[ReaderBatch]) -> pa.Table:
         headers_column(rows, _listed([part or b"" for part in headers], sizes) if any(headers) else ()),
     ]
     return pa.table(columns, schema=PLAIN_SCHEMA)
+
+
+def _is_one_text(parts: Sequence[Any]) -> bool:
+    return type(parts[0]) is str and parts.count(parts[0]) == len(parts)
 
 
 def _listed(parts: Sequence[Any], sizes: Sequence[int]) -> list[Any]:
@@ -88,7 +99,7 @@ def _int64s(values: Sequence[int]) -> Any:
 
 def _binaries(values: list[bytes], is_valid: Any) -> pa.Array:
     """Unlike `pa.array`, this allocates the data once."""
-    offsets = pa.array(np.cumsum(_int64s([0, *map(len, values)]))).cast(pa.int32())
+    offsets = pa.array(np.cumsum(np.frombuffer(struct.pack(f"8x{len(values)}q", *map(len, values)), np.int64))).cast(pa.int32())
     validity = None if is_valid is None else pa.array(is_valid).buffers()[1]
     return pa.Array.from_buffers(pa.binary(), len(values), [validity, offsets.buffers()[1], pa.py_buffer(b"".join(values))])
 

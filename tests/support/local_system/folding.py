@@ -7,6 +7,7 @@ import os
 import subprocess
 import sys
 import time
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -71,8 +72,10 @@ class Ledger:
             planned = dict(one for room in ROOMS for one in self._round(room))
             if self._rounds % 8 == 0:
                 planned |= [self._message(KEPT, SENDERS[0])]
-            assert self._exchange(planned) == planned
-            self.seqs |= planned
+            seqs = self._exchange(planned)
+            # Streams may overtake each other, so a session's new seqs may be distributed differently.
+            assert _outline(seqs) == _outline(planned)
+            self.seqs |= seqs
 
     def _round(self, room: str) -> Iterator[tuple[Numbered, int]]:
         for k in range(RECORDS_PER_ROUND - 3):
@@ -148,6 +151,14 @@ class Ledger:
                 elif isinstance(message, wire.Refused):
                     assert message.code == Code.UNAVAILABLE, message
                     return
+
+
+def _outline(seqs: dict[Numbered, int]) -> tuple[object, ...]:
+    """Return the seqs that each session has used, the messages that share one, and those that have none."""
+    sharing = defaultdict(set)
+    for one, seq in seqs.items():
+        sharing[one.session, seq].add(one)
+    return sharing.keys(), {frozenset(some) for some in sharing.values()}, {one for one, seq in seqs.items() if not seq}
 
 
 def body_of(seq: int) -> bytes:

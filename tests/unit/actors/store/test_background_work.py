@@ -53,6 +53,11 @@ def test_spare_store_rests_between_indexing_steps_unless_a_request_waits_for_the
     assert [Pacing().rest_s(behind, 0, busy=busy, asked=True) for busy in (False, True)] == [0, 0]
 
 
+def test_an_idle_store_rests_between_steps_that_nobody_waits_for() -> None:
+    steps = Slice(SLICE_S, True), Slice(SLICE_S, True, warm_frames=1), Slice(SLICE_S, True, reclaims=True)
+    assert [Pacing().rest_s(done, 0, busy=False, asked=False) for done in steps] == [3 * SLICE_S, 0, 0]
+
+
 def test_closed_segments_are_summarised_even_while_the_index_is_behind(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     store = Store(tmp_path, limits=SMALL)
     for k in range(200):

@@ -241,8 +241,10 @@ class Recent:
         self.last_stored_at_us = max(self.last_stored_at_us, time_us)
         if isinstance(origins, str) and is_streamed(origins):
             self._note_stream(origins, ns[-1] if isinstance(ns, range) else max(ns))
+        elif isinstance(origins, str):
+            self.sessions.numbered.update(sessions)
         else:
-            for session, origin, n in zip(sessions, batch.listed(origins), ns, strict=True):
+            for session, origin, n in zip(sessions, origins, ns, strict=True):
                 if is_streamed(origin):
                     self._note_stream(origin, n)
                 else:

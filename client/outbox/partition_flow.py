@@ -71,6 +71,7 @@ ATTACHED: Final = range(2, 10)
 """The roles of an outbox's streams. If more sessions of a log wait for attachments than these roles, some share a stream."""
 STALLED_S: Final = 0.25
 """A flow that has had no ack for this long stops using up the window that all flows share (``bulk_window``)."""
+NEARLY_FULL: Final = 7 / 8
 
 
 class FlowOwner(Protocol):
@@ -374,9 +375,9 @@ class PartitionFlow:
             if not window.has_room(sum(cost_bytes(flow.in_flight_messages, flow.in_flight_bytes) for flow in flows)):
                 return None
             pacer.release()
-        elif not self._is_half_full(rows + may_seal * len(self.fields) // WIDTH) and pacer.delays(now):
+        elif not self._is_nearly_full(rows + may_seal * len(self.fields) // WIDTH) and pacer.delays(now):
             return None
-        if may_seal and (self.urgent or not self._is_half_full(rows)):
+        if may_seal and (self.urgent or not self._is_nearly_full(rows)):
             self.seal()
             lane, rows = self._next()
         if lane is None:
@@ -404,10 +405,10 @@ class PartitionFlow:
         self.add(stream, parcel := Parcel(sealed(fields, outbox.last_n)))
         return self._sent(self.lanes[stream], parcel, parcel.columns.batch(), (), now)
 
-    def _is_half_full(self, messages: int) -> bool:
-        """Return whether this many messages of the average size fill half a submission, so that waiting would gain little."""
+    def _is_nearly_full(self, messages: int) -> bool:
+        """Return whether this many messages of the average size nearly fill a submission, so that waiting gains little."""
         size = messages * (self._outbox.bytes // self._outbox.messages + ROW_BYTES)
-        return 2 * messages >= self._rows_max or 2 * size >= self._limits.submit_bytes_max
+        return messages >= NEARLY_FULL * self._rows_max or size >= NEARLY_FULL * self._limits.submit_bytes_max
 
     def _pipeline(self) -> tuple[int, int]:
         """Implement `Pacer.pipeline`."""

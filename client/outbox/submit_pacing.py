@@ -3,8 +3,8 @@
 For the client, the SessionActor and the stores, an extra submission costs far more than an extra message in a submission. So an
 idle client submits at once, but while a submission has no response, new messages accumulate. After the response, they keep
 accumulating until an iteration of the event loop adds none: an ack that wakes fifty callers gets their next fifty messages as
-one submission. The delay ends at most `post_linger_s` after the previous submission, and the flow ends it for one that is half
-full.
+one submission. The delay ends at most `post_linger_s` after the previous submission, and the flow ends it for one that is
+nearly full.
 
 - **Urgency.** A message is *urgent* if it comes from `send`, calls an actor, or has a deadline, or if a `flush` waits for it.
   It shortens the limit to `send_linger_s`. Without one, a message for any partition counts as accumulating, because a program's

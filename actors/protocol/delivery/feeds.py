@@ -257,7 +257,8 @@ class Feeds:
         self._log_bytes = log_bytes
         after = self._committed
         self._committed = upto
-        if all(name.startswith(RESERVED) and not name.startswith(ALARMS) for name in sessions_in(messages)):
+        sessions = sessions_in(messages)
+        if all(name.startswith(RESERVED) and not name.startswith(ALARMS) for name in sessions):
             return []
         self._last_with_runs = upto
         excerpt = Excerpt(messages) if now_ms < self._followed_until_ms else None
@@ -265,7 +266,7 @@ class Feeds:
             self._gap = upto
         size_bytes = 0 if excerpt is None else excerpt.memory_bytes
         by_filter: dict[bytes | None, _PackedRuns] = {}
-        count, wanted_by = self._wanted(messages) if self.groups else (0, {})
+        count, wanted_by = self._wanted(messages, sessions) if self.groups else (0, {})
         whole = None  # The filters that pass the same runs as all others together share one copy.
         for wants, wanted in wanted_by.items():
             if (packed := whole if len(wanted) == count else None) is None:
@@ -287,7 +288,7 @@ class Feeds:
         groups = {group for wants in wanted_by for group in self._groups_by_filter[wants]}
         return [fed for group in sorted(groups) for fed in self._answers(group, now_ms)]
 
-    def _wanted(self, messages: Messages) -> tuple[int, dict[bytes | None, list[Run]]]:
+    def _wanted(self, messages: Messages, sessions: set[str]) -> tuple[int, dict[bytes | None, list[Run]]]:
         """Return the number of runs that any worker wants, and those that pass each of the workers' filters, if any do."""
         if (filters := self._filters) is None:
             filters = self._filters = FeedFilters(filter(None, self._groups_by_filter))
@@ -295,7 +296,7 @@ class Feeds:
         if None in self._groups_by_filter:
             runs = wanted[None] = in_feed(runs_in(messages))
         else:
-            runs = runs_in(messages, sessions) if (sessions := {*filter(filters.__getitem__, sessions_in(messages))}) else []
+            runs = runs_in(messages, sessions) if (sessions := {*filter(filters.__getitem__, sessions)}) else []
         for run in runs:
             for wants in filters[run[SESSION]]:
                 if wants in wanted:

@@ -5,10 +5,10 @@ A client sorts each batch by session, so that a session's messages share few blo
 """
 
 from bisect import bisect_right
-from collections.abc import Collection, Container, Iterable, Iterator, Sequence
+from collections.abc import Collection, Container, Iterable, Sequence
 from itertools import accumulate, chain, compress, count, repeat
 from operator import add
-from typing import Any, Final, cast
+from typing import Any, Final
 
 from trilogue.actors.protocol.format.records import (
     BODIES,
@@ -31,7 +31,7 @@ from trilogue.actors.protocol.format.records import (
     runs_of,
 )
 from trilogue.actors.protocol.ids import OUTBOX_ID_HEX_DIGITS
-from trilogue.wire import ROW_OVERHEAD_BYTES, Batch, ReaderBatch, concatenated
+from trilogue.wire import BATCH, ROW_OVERHEAD_BYTES, Batch, ReaderBatch, concatenated
 
 BLOCK_BYTES: Final = 16 * 1024
 """Only a block of one row is larger. A run that was written as one, such as an atomic batch, is never divided."""
@@ -42,7 +42,7 @@ type Messages = Sequence[Batch | Sequence[Any]]
 
 
 def blocks_of(batch: Batch) -> list[Batch]:
-    if len(batch) == 1:
+    if (rows := len(batch.bodies)) == 1:
         return [batch]
     sizes = map(len, batch.bodies)
     if batch.headers:
@@ -50,7 +50,7 @@ def blocks_of(batch: Batch) -> list[Batch]:
     ends = [0, *accumulate(map(add, sizes, repeat(ROW_OVERHEAD_BYTES)))]
     blocks: list[Batch] = []
     start = 0
-    while start < len(batch):
+    while start < rows:
         stop = max(start + 1, bisect_right(ends, ends[start] + BLOCK_BYTES) - 1)
         blocks.append(batch.part(start, stop).shortest())
         start = stop
@@ -65,7 +65,7 @@ def batch_of(runs: Sequence[Sequence[Any]]) -> Batch:
         times = sent_at_us[0] if sent_at_us.count(sent_at_us[0]) == len(sent_at_us) else [*sent_at_us]
         names = session, sender_id[:_ORIGIN], sender_id[_ORIGIN:]
         return Batch(*names, first_n, first_seq, stored_at_us, times, bodies, keys, *rest)
-    _, sessions, sender_ids, first_ns, first_seqs, stored, sent, bodies = zip(*(run[:RUN_FIELDS] for run in runs), strict=True)
+    _, sessions, sender_ids, first_ns, first_seqs, stored, sent, bodies, *_ = zip(*runs, strict=False)
     sizes = [*map(len, bodies)]
     are_single = sum(sizes) == len(runs)
 
@@ -75,10 +75,11 @@ def batch_of(runs: Sequence[Sequence[Any]]) -> Batch:
     def counted(firsts: Sequence[int]) -> list[int]:
         return [*firsts] if are_single else [*chain.from_iterable(map(range, firsts, map(add, firsts, sizes)))]
 
+    has_one_sender = sender_ids.count(sender_id := sender_ids[0]) == len(runs)
     batch = Batch(
         repeated(sessions),
-        repeated([sender_id[:_ORIGIN] for sender_id in sender_ids]),
-        repeated([sender_id[_ORIGIN:] for sender_id in sender_ids]),
+        sender_id[:_ORIGIN] if has_one_sender else repeated([one[:_ORIGIN] for one in sender_ids]),
+        sender_id[_ORIGIN:] if has_one_sender else repeated([one[_ORIGIN:] for one in sender_ids]),
         counted(first_ns),
         counted(first_seqs),
         repeated(stored),
@@ -123,20 +124,20 @@ def as_stored(records: Iterable[Any]) -> list[Any]:
     runs: list[Sequence[Any]] = []
     size = 0
     for record in records:
-        own_bytes = 0
-        if type(record) is Batch:
-            pass
-        elif record[KIND] == GONE:
-            own_bytes = ROW_OVERHEAD_BYTES
-        elif record[KIND] in (RUN, KEYED) and str not in map(type, bodies := record[BODIES]):
-            own_bytes = sum(map(len, bodies)) + ROW_OVERHEAD_BYTES * len(bodies)
+        kind = BATCH if type(record) is Batch else record[KIND]
+        own_bytes = ROW_OVERHEAD_BYTES if kind == GONE else 0
+        for body in record[BODIES] if kind in (RUN, KEYED) else ():
+            if type(body) is str:
+                own_bytes = 0
+                break
+            own_bytes += len(body) + ROW_OVERHEAD_BYTES
         if runs and (not own_bytes or size + own_bytes > BLOCK_BYTES or _continues(runs[-1], record)):
             stored.append(_block_of(runs))
             runs, size = [], 0
         if own_bytes:
             runs.append(record)
             size += own_bytes
-        elif type(record) is Batch:
+        elif kind == BATCH:
             stored += blocks_of(record)
         else:
             stored.append(record)
@@ -205,12 +206,17 @@ def of_one_session(parts: Sequence[ReaderBatch]) -> ReaderBatch:
     return batch if len(batch.bodies) == 1 or (type(batch.sessions) is str and len(parts) == 1) else batch.shortest()
 
 
-def sessions_in(messages: Messages) -> Iterator[str]:
+def sessions_in(messages: Messages) -> set[str]:
+    found = set[str]()
     for one in messages:
-        sessions = one.sessions if isinstance(one, Batch) else one[SESSION]
-        yield from (sessions,) if isinstance(sessions, str) else sessions
+        if type(sessions := one.sessions if isinstance(one, Batch) else one[SESSION]) is list:
+            found.update(sessions)
+        else:
+            found.add(sessions)
+    return found
 
 
 def stored_time_of(one: Any) -> int:
     """Return the time of a run, or of a batch that was numbered at once."""
-    return cast(int, one.stored_at_us if type(one) is Batch else one[STORED_AT_US])
+    time_us: int = one.stored_at_us if type(one) is Batch else one[STORED_AT_US]
+    return time_us

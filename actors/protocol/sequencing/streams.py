@@ -29,10 +29,12 @@ from itertools import compress, count, filterfalse, islice
 from operator import attrgetter
 from typing import Any, Final, NamedTuple
 
+from msgspec.structs import replace
+
 from trilogue import wire
 from trilogue.actors.protocol.format.headers import drops_headers
 from trilogue.actors.protocol.format.idempotency_keys import KnownKey, digest_of, is_honoured
-from trilogue.actors.protocol.format.records import ALIAS, SKIP, Numbered, run_starts
+from trilogue.actors.protocol.format.records import ALIAS, NO_PROPERTIES, SKIP, Numbered, run_starts
 from trilogue.actors.protocol.format.refusals import Code
 from trilogue.actors.protocol.ids import STREAMS, partition_of, stream_id_of
 from trilogue.actors.protocol.limits import Limits
@@ -68,10 +70,11 @@ _id_of = lru_cache(SECRETS_CACHED_MAX)(stream_id_of)
 
 
 class StreamState:
-    __slots__ = ("id", "is_spoiled", "last_n", "last_position", "queue")
+    __slots__ = ("id", "is_spoiled", "last_n", "last_position", "origin", "queue")
 
     def __init__(self, stream_id: str) -> None:
         self.id = stream_id
+        self.origin = f"/{stream_id}"
         self.last_n = -1  # Until a store has reported it.
         self.last_position = 0  # That of its newest record.
         self.is_spoiled = False
@@ -122,8 +125,7 @@ class Streams:
             refusals = {**oversized(batch, self._limits.body_bytes_max), **refusals}
         if message.secret:
             stream = self._stream(_id_of(message.secret))
-            batch = Batch(sessions, batch.senders, f"/{stream.id}", batch.ns, 0, 0, batch.sent_at_us, batch.bodies)
-            batch.keys, batch.headers = message.batch.keys, message.batch.headers
+            batch = replace(batch, origins=stream.origin)
         else:
             stream = StreamState("")
             stream.last_n = 0
@@ -277,19 +279,19 @@ class Streams:
 
     def _number(self, stream: StreamState, one: Submission, batch: Batch) -> bool:
         """Give the new rows their records. Return False if some must wait for a lookup."""
-        rows = len(batch)
+        rows = len(batch.bodies)
         if stream.is_spoiled:
             one.notes += (RowNote(row, Code.OUT_OF_ORDER, _ANOTHER_STREAM, 0) for row in range(one.decided, rows))
             one.seqs += [0] * (rows - one.decided)
             return True
         while (first := one.decided) < rows:
-            part = batch.part(first, rows)
+            part = batch.part(first, rows) if first else batch
             size_bytes = part.size_bytes if first else one.size_bytes
             while size_bytes > self._limits.frame_bytes_target + self._limits.body_bytes_max and len(part) > 1:
                 size_bytes = (part := part.part(0, len(part) // 2)).size_bytes
             survey = self._survey(part, [row - first for row in one.unwanted] if one.unwanted else ())
             if ready := len(survey.states):
-                if ready < len(part):
+                if ready < len(part.bodies):
                     size_bytes = (part := part.part(0, ready)).size_bytes
                 self._record(one, part, size_bytes, survey)
                 one.decided += ready
@@ -307,7 +309,7 @@ class Streams:
         found: list[Any] = [*map(states.hot.get, sessions)]
         ready = len(found)
         lacking: dict[str, list[str]] = {}
-        if None in found:
+        if not all(found):
             self.cold_batches += 1
             for row in states.find_missing(sessions, found):
                 lacking[sessions[row]] = []
@@ -320,10 +322,13 @@ class Streams:
                 bypassing, keyed = states.sort_keys(keyed, sessions, keys, found)
             ready = min(ready, self._survey_keys(part, sessions, found, keyed, lacking))
         del found[ready:]
-        doubtful = {*unwanted, *keyed, *compress(count(), map(_is_closed, found))}
+        doubtful = {*unwanted, *keyed}
+        if [state for state in found if state.properties is not NO_PROPERTIES]:
+            doubtful.update(compress(count(), map(_is_closed, found)))
         if bypassing and (doubtful or lacking):
             bypassing = [row for row in bypassing if row < ready and row not in doubtful]
-        return _Survey(found, sorted(row for row in doubtful if 0 <= row < ready) if doubtful else [], lacking, bypassing)
+        rows = sorted(row for row in doubtful if 0 <= row < ready) if doubtful else []
+        return tuple.__new__(_Survey, (found, rows, lacking, bypassing))
 
     def _survey_keys(
         self, part: Batch, sessions: list[str], found: list[Any], rows: Iterable[int], lacking: dict[str, list[str]]
@@ -352,19 +357,11 @@ class Streams:
     def _record(self, one: Submission, part: Batch, size_bytes: int, survey: _Survey) -> None:
         """Queue the rows as one record, or as several if a SKIP or an ALIAS divides them."""
         queue, found, seqs = self._queue, survey.states, list[int]()
-        sessions, senders, origin, ns, keys, headers = (
-            part.sessions,
-            part.senders,
-            part.origins,
-            part.ns,
-            part.keys,
-            part.headers,
-        )
-        if survey.doubtful and keys:  # A call may get another key, and a header.
-            keys, headers = [*keys], [*(headers or [b""] * len(part))]
-        new = Batch(sessions, senders, origin, ns, seqs, queue.stored_at_us, part.sent_at_us, part.bodies, keys, headers)
+        new = replace(part, seqs=seqs, stored_at_us=queue.stored_at_us)
+        if survey.doubtful and part.keys:  # A call may get another key, and a header.
+            new.keys, new.headers = [*part.keys], [*(part.headers or [b""] * len(part))]
         if survey.bypassing:
-            self._states.bypass(survey.bypassing, part.listed(sessions), part.keys or [], found)
+            self._states.bypass(survey.bypassing, part.listed(part.sessions), part.keys or [], found)
         start = 0
         for row in survey.doubtful:
             self._count(found[len(seqs) : row], seqs)

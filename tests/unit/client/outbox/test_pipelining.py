@@ -72,9 +72,9 @@ async def test_submissions_are_as_large_with_many_partitions_as_with_one(partiti
 
 
 @in_loop
-async def test_a_half_full_submission_does_not_wait_for_the_other_partitions():
-    limits = Limits(post_linger_ms=2, send_linger_ms=1, submit_bytes_max=40 * 1024)
-    assert 100 <= await usual_size(12, 12_000, limits) < 200
+async def test_a_full_submission_does_not_wait_for_the_other_partitions():
+    limits = Limits(post_linger_ms=2, send_linger_ms=1, submit_bytes_max=32 * 1024)
+    assert 128 <= await usual_size(12, 12_000, limits) < 200
 
 
 @contextlib.asynccontextmanager

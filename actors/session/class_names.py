@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable
 
 from trilogue import wire
 from trilogue.actors.net.connection import Connection, Refused
-from trilogue.actors.protocol.errors import Unavailable
+from trilogue.actors.protocol.errors import ProtocolError, Unavailable
 from trilogue.actors.protocol.format.handler_sessions import (
     CHECKPOINTS,
     CLASS_NAMES,
@@ -57,9 +57,12 @@ class ClassNames:
             await self._load()
         waiting, self._waiting = self._waiting, {}
         for connection, requests in waiting.items():
-            for serve in requests:
-                if not connection.closed:
-                    serve()
+            try:
+                for serve in requests:
+                    if not connection.closed:
+                        serve()
+            except ProtocolError as error:  # As if the request had been served on arrival.
+                connection.fail(error)
             connection.owes(-len(requests))
 
     async def _load(self) -> None:

@@ -86,6 +86,15 @@ async def test_a_client_that_skips_its_own_checks_is_refused_by_the_partition(
 
 
 @in_system
+async def test_a_malformed_batch_that_waits_for_the_names_of_classes_ends_only_its_connection(system: System) -> None:
+    await system.client.heads([session := "Till/a"])
+    connection = await dial(writer_of(system, session), token_of(write=["*"]))
+    connection.send(submit_of(1, [row(session=session + "a" * 255, sender="eve")]))
+    await until(lambda: connection.closed, "the connection is closed")
+    assert (await system.client.send(session, b"")).seq == 1
+
+
+@in_system
 async def test_read_only_token_permits_only_reads_on_every_port(system: System) -> None:
     """`tests/unit/wire` checks the right of each type of message."""
     for address in (system.store_address, *system.known.addresses):

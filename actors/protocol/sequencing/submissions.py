@@ -9,12 +9,13 @@ from trilogue import wire
 from trilogue.actors.protocol.errors import ProtocolError, UsageError
 from trilogue.actors.protocol.format.headers import check_packed
 from trilogue.actors.protocol.format.refusals import Code
-from trilogue.actors.protocol.ids import SENDER_BYTES_MAX, SESSION_BYTES_MAX, check_sender, check_session
+from trilogue.actors.protocol.ids import OUTBOX_ID_HEX_DIGITS, SENDER_BYTES_MAX, SESSION_BYTES_MAX, check_sender, check_session
 from trilogue.actors.protocol.sequencing.conditional_writes import too_large_text
 from trilogue.actors.protocol.sequencing.sequencer_events import AnsweredEffect, check_keys
 from trilogue.wire import Batch, RowNote
 
 NUMBER_END = 1 << 62
+SECRET_CHARACTERS_MAX = 128
 UNRECORDED = frozenset({Code.FORBIDDEN, Code.INVALID_SESSION, Code.INVALID_SENDER})
 """The refusals that leave no record, because their sender may not write one under these names."""
 
@@ -35,10 +36,22 @@ def check_submit(message: wire.Submit) -> None:
         is_valid = 0 < min(ns) <= max(ns) < NUMBER_END and (not message.secret or all(map(lt, ns, ns[1:])))
     if not is_valid or (message.given_up and max(message.given_up) >= len(batch)):
         raise ProtocolError("a submitted batch has invalid numbers")
+    if len(message.secret) > SECRET_CHARACTERS_MAX:
+        raise ProtocolError("a stream's secret is too long")
+    if not (message.secret or all(map(_is_origin, batch.listed(batch.origins)))):
+        raise ProtocolError("a probe has an invalid origin")
+    if len(batch.bodies) > 1:  # A shared name costs work for each row, but takes its bytes only once.
+        for name, most in (batch.sessions, SESSION_BYTES_MAX), (batch.senders, SENDER_BYTES_MAX):
+            if type(name) is str and len(name) > most:
+                raise ProtocolError("the rows of a batch share a name that is too long")
     if batch.keys:
         check_keys(batch.keys if all(batch.keys) else [key for key in batch.keys if key is not None])
     if batch.headers:
         check_packed(batch.headers)
+
+
+def _is_origin(text: str) -> bool:
+    return len(text) == 1 + OUTBOX_ID_HEX_DIGITS and text[0] == "/"
 
 
 def invalid_names(batch: Batch) -> dict[int, tuple[Code, str]]:

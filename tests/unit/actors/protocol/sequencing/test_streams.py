@@ -186,8 +186,9 @@ def test_a_batch_with_a_session_of_another_partition_is_refused_whole():
     [
         {"ns": 0}, {"ns": [2, 1]}, {"ns": [1, 1]}, {"ns": 1 << 62}, {"ns": [1]}, {"sessions": ["s"]}, {"bodies": []},
         {"keys": ["k"]}, {"keys": ["", "k"]}, {"keys": [None, "k" * 256]}, {"headers": [b""]},
+        {"sessions": "s" * 256}, {"senders": "a" * 256},
     ],
-    ids=str,
+    ids=lambda columns: str(columns)[:40],
 )  # fmt: skip
 def test_a_malformed_batch_is_a_protocol_error(columns):
     fields = {"sessions": "s", "senders": "ann", "origins": "", "ns": 1, "seqs": 0, "stored_at_us": 0, "sent_at_us": 5}
@@ -195,6 +196,19 @@ def test_a_malformed_batch_is_a_protocol_error(columns):
     check_submit(wire.Submit(1, wire.Batch(**fields), "secret"))
     with pytest.raises(ProtocolError):
         check_submit(wire.Submit(1, wire.Batch(**fields | columns), "secret"))
+
+
+def test_a_long_secret_is_a_protocol_error():
+    """The ids of thousands of secrets are cached."""
+    check_submit(submit_of(1, [A], secret="s" * 128))
+    with pytest.raises(ProtocolError, match="secret"):
+        check_submit(submit_of(1, [A], secret="s" * 129))
+
+
+@pytest.mark.parametrize("origin", ["", "a/" + "0" * 32, "0" * 33, ["/" + "0" * 32, "/" + "0" * 1000]])
+def test_a_probe_cannot_put_a_part_of_another_sender_into_its_origin(origin):
+    with pytest.raises(ProtocolError, match="origin"):
+        check_submit(submit_of(1, [A, B], secret="", origin=origin))
 
 
 @pytest.mark.parametrize(

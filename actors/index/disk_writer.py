@@ -35,7 +35,7 @@ FREE_SHARE: Final = 4
 FREE_PAGES_MIN: Final = 64
 SHRUNK_PAGES: Final = 16
 _COPIED: Final = {
-    "streams": "session, number, crc",
+    "streams": "session, max(number), crc",  # SQLite takes `crc` from the row with the maximum.
     "trims": "session, number, crc",
     "properties": "session, revision, says, crc",
     "edits": "session, seq, erases, revision, frame, start, size, record_crc, crc",
@@ -261,10 +261,10 @@ class DiskIndexWriter:
         """
         end = self._end_of_slice(table, old, after)
         until = "" if end is None else "AND session <= ?3"
-        columns = _COPIED[table]
+        columns, grouping = _COPIED[table], "GROUP BY session" if table == "streams" else ""
         self._database.execute(
             f"INSERT OR IGNORE INTO {table} SELECT ?1, {columns} FROM {table}"
-            f" WHERE segment IN ({_list(old)}) AND session > ?2 {until} ORDER BY 2, 3",
+            f" WHERE segment IN ({_list(old)}) AND session > ?2 {until} {grouping} ORDER BY 2, 3",
             (new, after) if end is None else (new, after, end),
         )
         return end

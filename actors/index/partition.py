@@ -153,15 +153,19 @@ class PartitionIndex:
 
     def last_seq(self, session: str) -> int:
         """Return the session's last seq, or 0 if it never had a message."""
-        return self._last_seq(session, None)
-
-    def _last_seq(self, session: str, segments: list[int] | None) -> int:
         for memory in reversed(self.memories):
             if entries := memory.sessions.entries.get(session):
                 return last_seq_in(entries)
-        if segments is None:
-            segments = self._disk_index.segments_with(self.partition, session)
-        return self._disk_index.last_seq(segments, session) if segments else 0
+        return self._disk_index.last_seq(self._disk_index.segments_with(self.partition, session), session)
+
+    def _checked_last_seq(self, session: str, segments: list[int]) -> int:
+        """Like `last_seq`. Raises `DiskIndexDamaged` if the entries in memory do not continue those on disk."""
+        last_seq = self._disk_index.last_seq(segments, session) if segments else 0
+        for part in self._in_memory(session):
+            if (first_seq := part.place(0).first_seq) != last_seq + 1 and first_seq > self.trimmed(session):
+                raise DiskIndexDamaged(f"session {session!r} has a hole after seq {last_seq}")
+            last_seq = part.last_seq
+        return last_seq
 
     # ------------------------------------------------------------------ states
 
@@ -190,7 +194,7 @@ class PartitionIndex:
                 size += len(senders) * KEY_ITEM_BYTES
                 continue
             segments = disk_index.segments_with(partition, session)
-            last_seq = self._last_seq(session, segments)
+            last_seq = self._checked_last_seq(session, segments)
             last_n = disk_index.senders(partition, session, senders_max + 1) if segments else {}
             for memory in memories:
                 if session in memory.sessions.numbered:

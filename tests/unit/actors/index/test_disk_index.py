@@ -15,6 +15,7 @@ from trilogue.actors.index.disk_index import FILE, DiskIndex, DiskIndexDamaged, 
 from trilogue.actors.index.disk_writer import DiskIndexWriter
 from trilogue.actors.index.manager import IndexManager
 from trilogue.actors.protocol.format.records import RUN, Run
+from trilogue.actors.protocol.ids import STREAMED, STREAMS
 from trilogue.actors.protocol.limits import tuned
 from trilogue.wire import SessionStateQuery
 
@@ -147,6 +148,19 @@ def test_deleting_the_last_index_row_of_a_session_is_detected_as_damage(tmp_path
     index = log.index(log.keeper(tmp_path))
     with pytest.raises(DiskIndexDamaged, match="hole"):
         index.runs("s", 0, 1000, LOTS, log.read)
+    with pytest.raises(DiskIndexDamaged, match="hole"):
+        index.states([SessionStateQuery("s", [], [])], 64, LOTS)
+
+
+def test_merges_keep_only_the_highest_number_of_a_stream() -> None:
+    log, stream = Log([]), STREAMED.ljust(32, "0")
+    keeper = log.keeper()
+    for n in range(1, 9):
+        log.append([Run(RUN, "s", f"ann/{stream}", 10 * n, n, 5, [7], [b""])])
+        index = log.index(keeper)
+        keeper.tidy(FOR_EVER, rest=True)
+    assert keeper.disk_index.database.execute("SELECT number FROM streams").fetchall() == [(80,)]
+    assert index.states([SessionStateQuery(STREAMS, [stream], [])], 64, LOTS)[2][0][1] == {stream: 80}
 
 
 def test_discarded_index_is_rebuilt_from_the_journal(tmp_path: Path) -> None:

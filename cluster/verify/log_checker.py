@@ -341,8 +341,12 @@ class PartitionChecker:
         except ProtocolError as error:
             self.findings.add("record", where, str(error))
             return False
-        # Compaction may group the runs into other blocks.
-        if not is_compacted(frame) and (count := len(_decode_raw(payload_of_records(frame)))) != header.count:
+        if is_compacted(frame):  # Its runs may be in other blocks, but each original block had at least one.
+            count = len(records)
+            is_whole = count >= header.count or any(isinstance(record, Omitted) for record in records)
+        else:
+            is_whole = (count := len(_decode_raw(payload_of_records(frame)))) == header.count
+        if not is_whole:
             self.findings.add("record", where, f"it has {count} records, but its header says {header.count}")
         for record, item in zip(records, items, strict=True):
             self._check_record(where, index, record)

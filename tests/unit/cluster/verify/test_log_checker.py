@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 
+from trilogue.actors.protocol.format.compacted_frame import with_records
 from trilogue.actors.protocol.format.frames import HEADER_BYTES, encode_frame
 from trilogue.actors.protocol.format.records import ALIAS, EXPIRY, FLOOR, GONE, JUMPS, KEYED, RUN, SKIP, TRIM, pack_records
 from trilogue.actors.protocol.ids import partition_of
@@ -74,6 +75,12 @@ def test_three_identical_valid_copies_pass_and_messages_are_counted_once() -> No
     assert (findings.messages, findings.skips, findings.sessions, findings.senders) == (9, 2, 1, 2)
     assert findings.frames == 3 * len(good)
     assert findings.bytes == 3 * sum(map(len, good))
+
+
+@pytest.mark.parametrize(("kept", "found"), [(3, []), (2, ["record"])])
+def test_a_compacted_frame_may_regroup_its_records_but_not_lose_any(kept: int, found: list[str]) -> None:
+    records = [run(1, 1), run(1, 2, sender_id=BOB), run(2, 3)]
+    assert kinds(judged([with_records(*chain([records]), records[:kept])])) == found
 
 
 def test_the_result_does_not_depend_on_how_frames_are_batched() -> None:

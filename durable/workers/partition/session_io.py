@@ -257,23 +257,24 @@ class SessionIO:
         gaps = (
             one for one, runs in zip(ranges, found, strict=True) if isinstance(one, ReadMessagesEffect) and _has_gap(one, runs)
         )
-        passed = await self._passed_upto(access, [one.handled for one in gaps])
+        extents = await self._extents(access, [one.handled for one in gaps])
         for effect, runs in zip(ranges, found, strict=True):
             if isinstance(effect, SearchMessagesEffect):
                 self._now().failed_calls.searched(effect, runs)
             else:
-                self._now().read(effect, runs, passed.get(effect.handled.session, 0))
+                head, passed = extents.get(effect.handled.session, (0, 0))
+                self._now().read(effect, runs, passed, head)
         return len(found)
 
-    async def _passed_upto(self, access: PartitionAccess, sessions: list[HandledSession]) -> dict[str, int]:
-        """Return the seq up to which each session's missing messages are skipped without being reported."""
+    async def _extents(self, access: PartitionAccess, sessions: list[HandledSession]) -> dict[str, tuple[int, int]]:
+        """Return each session's last seq, and the seq up to which its missing messages are skipped without being reported."""
         extents = await access.history.extents(one.session for one in sessions)
         passed = {session: extent.deleted_upto for session, extent in extents.items()}
         if (progress := self._dispatcher.progress).accepts_gaps:
             new = [one.session for one in sessions if one.is_new and one.handler.runner is None]
             for session, head in zip(new, await access.heads_at(new, progress.started), strict=True):
                 passed[session] = max(passed[session], head)
-        return passed
+        return {session: (extent.last_seq, passed[session]) for session, extent in extents.items()}
 
     async def _to_end_of_trim(self, read: _Read) -> _Read:
         """Extend a read that found only trimmed messages to the end of the trimmed range.

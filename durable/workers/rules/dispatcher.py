@@ -569,14 +569,16 @@ class Dispatcher:
         handled.delay_ms = 0
         self._advance(handled)
 
-    def read(self, effect: ReadMessagesEffect, runs: Sequence[Sequence[Any]], deleted_upto: int = 0) -> None:
+    def read(self, effect: ReadMessagesEffect, runs: Sequence[Sequence[Any]], deleted_upto: int = 0, head: int = 0) -> None:
         """Handle the result of a `ReadMessagesEffect`: the first untrimmed messages of the requested seq range.
 
         If messages are missing, `deleted_upto` is the seq up to which the session was deleted, or the group accepts a gap.
+        `head` is then the session's last seq. The gap may end beyond what the feed has brought, and must park the session once.
         """
         handled, commit = effect.handled, effect.handled.commit
         assert commit is not None
         handled.unblock(Phase.READING)
+        handled.head = max(handled.head, head)
         handled.waiting, handled.waiting_bytes = [], 0
         for item in runs:
             self._keep(handled, named_run(item), headers_of(item))

@@ -159,6 +159,5 @@ async def test_a_handler_notices_messages_that_were_compacted_before_it_saw_them
     await system.client.trim("order-7", before=before)
     await compact(system)
     async with system.working(app):
-        # The worker names the messages that it has been fed so far, and a page may end after any of them.
-        with pytest.raises(SessionParked, match=f"messages 1 to [1-{before - 1}] were trimmed"):
+        with pytest.raises(SessionParked, match=f"messages 1 to {before - 1} were trimmed"):
             await app.state(system.client, "order-7", after=4)

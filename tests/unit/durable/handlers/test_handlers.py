@@ -6,6 +6,7 @@ import sys
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
+from unittest import mock
 
 import pydantic
 import pytest
@@ -327,6 +328,33 @@ async def test_messages_trimmed_before_they_were_handled_park_the_session(system
             await app.state(system.client, "s", after=7)
         await operator_commands.order(system.client, "g", "s", "skip")
         assert await app.state(system.client, "s", after=7) == {"seen": [1, 7]}
+
+
+@in_system
+async def test_a_trim_parks_a_session_once_even_if_the_feed_has_reached_only_a_part_of_it(system: System) -> None:
+    async with system.working(app := app_of()):
+        await handled(system, app, b"")
+    for _ in range(20):
+        await system.client.send("s", b"")
+    await system.client.trim("s", before=21)
+    read_frames, may_read = PartitionAccess.frames, asyncio.Event()
+    may_read.set()
+
+    async def frames(*arguments: Any) -> Any:
+        """Stop reading the missed frames after the first trimmed message."""
+        await may_read.wait()
+        upto, runs = await read_frames(*arguments)
+        if any(run[1] == "s" and run[4] == 2 for run in runs):
+            may_read.clear()
+        return upto, runs
+
+    with mock.patch.object(PartitionAccess, "frames", frames):
+        async with system.working(app):
+            with pytest.raises(SessionParked, match="messages 2 to 20 were trimmed"):
+                await app.state(system.client, "s", after=21)
+            may_read.set()
+            await operator_commands.order(system.client, "g", "s", "skip")
+            assert await app.state(system.client, "s", after=21) == {"seen": [1, 21]}
 
 
 @in_system

@@ -25,7 +25,7 @@ from trilogue.cli import main as cli
 from trilogue.client import Client, NotAuthorized, Prefix, Rights, SyncClient, new_token
 from trilogue.cluster.running import locate
 
-pytestmark = [pytest.mark.part("gate"), pytest.mark.starts_first]
+pytestmark = [pytest.mark.part("programs"), pytest.mark.starts_first]
 
 APP = "from trilogue.cluster import App\napp = App('g')\napp.on('room-*')(lambda event, ctx: None)\n"
 WATCHING = ["status", "nodes", "top", "logs", "metrics"]
@@ -163,7 +163,6 @@ def running(system: LocalSystem, line: str) -> Iterator[str]:
             process.terminate()
 
 
-@pytest.mark.part("programs")
 def test_every_metric_in_the_dashboard_and_alerts_is_exported_with_and_without_ray(system: LocalSystem, trilogue: Any) -> None:
     trilogue("metrics --grafana grafana")
     trilogue("send room-1 hello")
@@ -232,7 +231,6 @@ def test_each_alert_fires_for_an_unhealthy_system_and_not_for_a_healthy_one(
     assert done.returncode == 0, done.stdout + done.stderr
 
 
-@pytest.mark.part("programs")
 def test_the_alert_for_an_unresponsive_system_fires_until_it_recovers(tmp_path: Path) -> None:
     assert cli.run(["metrics", "--grafana", str(tmp_path)]) == 0
     series = [{"series": 'ray_trilogue_partition_open{system="s"}', "values": "1x5 stale _x429 1x20"}]  # down for three days

@@ -12,7 +12,7 @@ from local_system.system import LocalSystem
 from seeds import seed
 from trilogue.cluster.running.locate import locate
 
-pytestmark = [pytest.mark.part("programs"), pytest.mark.guarantee("G12", "G13", "G14")]
+pytestmark = [pytest.mark.part("programs"), pytest.mark.guarantee("G12", "G13", "G14"), pytest.mark.starts_first]
 
 
 @pytest.mark.case(

@@ -27,7 +27,7 @@ from trilogue.client import Client, SyncClient
 from trilogue.cluster import App
 from trilogue.durable.management import group_status, operator_commands
 
-pytestmark = pytest.mark.part("gate")
+pytestmark = [pytest.mark.part("gate"), pytest.mark.starts_first]
 
 PARTITIONS = 2
 SEATS = ((0, 2), (1, 2), (0, 0))  # The last worker competes for all partitions.

@@ -17,7 +17,7 @@ from local_system.bare import NEW, PATIENCE_S
 from seeds import seed
 from sizes import full_size
 
-pytestmark = pytest.mark.part("gate")
+pytestmark = [pytest.mark.part("gate"), pytest.mark.starts_first]
 
 PARTITIONS = 2
 ROLES = ("worker", "writer", "worker", "store", "worker")

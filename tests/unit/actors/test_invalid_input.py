@@ -118,6 +118,7 @@ def run(work: Any) -> None:
     asyncio.run(bounded())
 
 
+@pytest.mark.part("core")
 def test_malformed_message_never_terminates_a_session_actor(ends: list[str], tmp_path: Path) -> None:
     async def work() -> None:
         book = Book()

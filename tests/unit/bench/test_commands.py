@@ -188,6 +188,7 @@ def test_only_processes_on_this_machine_are_counted() -> None:
     assert pids_by_role(status) == {"session": [1], "store": []}
 
 
+@pytest.mark.part("programs")
 def test_the_floor_leaves_no_files_behind(tmp_path: Path) -> None:
     floor = measure_baseline(tmp_path, 256, timeout_s=600, part_s=0.01)
     assert min(floor.small_frames_ns) > 0

@@ -159,6 +159,7 @@ def test_message_that_cannot_be_read_back_counts_as_lost(parent: Any) -> None:
     assert (report.verdict.lost, report.verdict.duplicated, report.verdict.reordered) == (1, 0, 0)
 
 
+@pytest.mark.part("programs")
 def test_fixed_rate_load_skips_sends_while_a_stall_keeps_too_many_messages_in_flight(parent: Any) -> None:
     system: Any = FakeSystem()
     system.is_full_at = 0
@@ -182,6 +183,7 @@ def test_fixed_rate_load_skips_sends_while_a_stall_keeps_too_many_messages_in_fl
     assert set(report.epochs.tolist()) == {1, 2}
 
 
+@pytest.mark.part("programs")
 def test_subprocess_reports_its_progress_and_its_error() -> None:
     job = SenderJob("redis://127.0.0.1:1/0", 32, 1, first=5, last=9)
     with BenchSubprocess(send_until_killed, job) as worker:
@@ -196,6 +198,7 @@ def test_subprocess_that_exits_without_a_result_is_reported_with_its_exit_code()
         list(worker.reports())
 
 
+@pytest.mark.part("programs")
 def test_subprocess_exits_silently_when_its_parent_is_killed() -> None:
     """The subprocess inherits stdout, so `subprocess.run` returns only after it has exited."""
     program = (
@@ -208,6 +211,7 @@ def test_subprocess_exits_silently_when_its_parent_is_killed() -> None:
     assert (done.stdout, done.stderr) == (b"", b"")
 
 
+@pytest.mark.part("programs")
 def test_load_generator_modules_import_neither_ray_nor_matplotlib() -> None:
     modules = ", ".join(f"{load.__name__}.{module.name}" for module in pkgutil.iter_modules(load.__path__))
     code = f"import sys, {modules}; sys.exit(any(name in sys.modules for name in ('ray', 'matplotlib')))"

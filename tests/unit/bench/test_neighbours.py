@@ -33,6 +33,7 @@ def anomalies(run, footprint):
     return verdict.lost, verdict.duplicated, verdict.reordered
 
 
+@pytest.mark.part("programs")
 def test_the_light_user_keeps_its_schedule_and_counts_a_stall_for_each_operation_that_was_due(run):
     async def stalled(client):
         running = asyncio.ensure_future(LightUser(client, "user").run(0.4))

@@ -5,6 +5,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 SUPPORT = Path(__file__).parents[2] / "support"
 
 
@@ -13,12 +15,14 @@ def run_as_on_macos(program, *arguments):
     return subprocess.run([sys.executable, "-c", program, *arguments], env=environment, capture_output=True, text=True)
 
 
+@pytest.mark.part("programs")
 def test_up_command_reports_in_one_line_that_it_needs_linux(tmp_path):
     done = run_as_on_macos("from trilogue.cli.main import main; main()", "up", "--data", tmp_path)
     [line] = done.stderr.splitlines()
     assert (done.returncode, "needs Linux, and this is macOS" in line) == (1, True)
 
 
+@pytest.mark.part("programs")
 def test_a_client_with_an_outbox_sends_and_reads(tmp_path):
     program = """
 import sys

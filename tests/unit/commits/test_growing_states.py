@@ -139,6 +139,7 @@ async def test_what_a_state_no_longer_holds_is_trimmed(system, kind):
         assert await chat.last() == text_of(3999)
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_a_state_exceeds_a_commit_and_its_items_exceed_a_chunk(system):
     app, cls = chats()

@@ -99,6 +99,7 @@ async def killed_between_chunks(system, method):
     return handle
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_an_unchanged_field_is_not_written_again(system):
     model = system.client.actor(Model, "a")

@@ -113,6 +113,7 @@ def written(monkeypatch):
     return sizes
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_setting_firing_or_cancelling_a_schedule_writes_little(system, written, caplog):
     jobs = Jobs(system)
@@ -131,6 +132,7 @@ async def test_setting_firing_or_cancelling_a_schedule_writes_little(system, wri
     assert "fed itself" not in caplog.text
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_schedules_survive_a_division_and_return_to_the_commit_when_they_are_few(system):
     jobs = Jobs(system)
@@ -148,6 +150,7 @@ async def test_schedules_survive_a_division_and_return_to_the_commit_when_they_a
     assert [*timers] == ["fire:0", "fire:1"]
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_a_logged_schedule_that_was_skipped_does_not_run_when_it_is_set_again(system):
     jobs, past = Jobs(system), datetime(2020, 1, 1, tzinfo=UTC)
@@ -162,6 +165,7 @@ async def test_a_logged_schedule_that_was_skipped_does_not_run_when_it_is_set_ag
     assert await numbers_of(jobs.job) == [*range(10, 210)]
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_an_operator_sees_skips_cancels_and_rebuilds_logged_schedules(system):
     jobs = Jobs(system)
@@ -216,6 +220,7 @@ async def test_the_chunks_of_schedules_are_deleted_with_them(system, how):
         assert not await jobs.stored(TIMERS)
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_schedules_whose_chunks_are_missing_park_their_actor(system):
     jobs = Jobs(system)
@@ -249,6 +254,7 @@ async def test_steps_are_written_about_once_and_survive_a_crash_and_a_division(s
     assert 200 * 20_000 <= sum(written) < 2 * 200 * 20_000
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_cancelling_a_later_call_repeats_no_logged_step(system):
     jobs = Jobs(system)

@@ -131,6 +131,7 @@ def test_a_wide_window_writes_a_few_bytes_for_each_column():
     assert log.load().state == state
 
 
+@pytest.mark.part("programs")
 def test_deltas_of_damaged_tables_are_exact():
     dice, string, old = Random(0), PatchedString(piece_bytes_min=50), b""
     value = SHAPES["arrow"](np.random.default_rng(0), 3_000)

@@ -66,6 +66,7 @@ def test_an_account_transfers_only_what_it_has(system):
     assert (ann.statement(), state(system, "Account/bob").balance) == (7, 3)
 
 
+@pytest.mark.part("programs")
 def test_a_deposit_is_taken_back_only_while_it_waits(system):
     async def take_back(handle):
         async with system.async_client() as client:
@@ -111,6 +112,7 @@ def test_the_saga_books_everything(system):
     assert counts(system) == [1, 1, 1]
 
 
+@pytest.mark.part("programs")
 @at_every_crash_point
 def test_the_saga_undoes_its_bookings_if_the_last_one_fails(system):
     system.client.actor(page.Stock, "car").reserve(2)
@@ -125,6 +127,7 @@ def fan_out(system, actors):
     assert [one.last_seq for one in system.client.sessions("Stock/*", limit=actors + 1)] == [1] * actors
 
 
+@pytest.mark.part("programs")
 @at_every_crash_point
 def test_the_basket_reserves_its_item_once(system):
     assert system.client.actor(page.Basket, 1).check_out("tea") == 2
@@ -281,6 +284,7 @@ def test_the_allowance_is_paid_each_monday_however_often_it_is_set(system):
     assert state(system, "Account/ann").balance == 10
 
 
+@pytest.mark.part("programs")
 def test_at_most_eight_downloads_run_at_once(system):
     running, counts = set(), []
 
@@ -385,6 +389,7 @@ def operate(trilogue_system, tmp_path, monkeypatch):
     return run
 
 
+@pytest.mark.part("programs")
 @pytest.mark.parametrize("hurries", [False, True])
 def test_a_fixed_shipment_continues_without_a_second_label(trilogue_system, shipping, operate, hurries):
     system, faulty = trilogue_system, shipping.version(WITH_POLICY)
@@ -401,6 +406,7 @@ def test_a_fixed_shipment_continues_without_a_second_label(trilogue_system, ship
     assert (handle.result(), shipping.counts()) == ("X1", (1, 1))
 
 
+@pytest.mark.part("programs")
 def test_a_parked_shipment_continues_after_a_fix_and_a_retry(trilogue_system, shipping, operate):
     system, faulty = trilogue_system, shipping.version()
     system.start(faulty.app)
@@ -520,6 +526,7 @@ def test_pytest_captures_a_reports_output_and_a_replay_repeats_what_is_outside_o
     assert_report_was_logged(capsys, caplog)
 
 
+@pytest.mark.part("programs")
 def test_a_worker_in_a_thread_writes_to_the_programs_output(tmp_path, capsys, caplog):
     reports = module_of("documented_reports", block_with("def configure_logging(").replace("3600", "2"))
     caplog.set_level(logging.INFO, "reports")

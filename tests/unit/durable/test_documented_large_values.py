@@ -48,6 +48,7 @@ def test_a_model_is_refused_with_advice_that_keeps_it_through_a_crash(page):
         assert pricer.predict([4.0]) == pytest.approx(12)
 
 
+@pytest.mark.part("programs")
 def test_data_above_the_limit_is_kept_in_a_file(page):
     with TestSystem(page.app) as system:
         assert system.client.actor(page.Samples, "a").renew(9_000_000) == pytest.approx(0.5, abs=0.01)

@@ -126,6 +126,7 @@ def test_a_parent_signals_its_child(system):
     assert handle.result() == "paid"
 
 
+@pytest.mark.part("programs")
 def test_a_parent_signals_a_child_that_it_has_only_just_called(system):
     system.stop(long_calls.app)
     handle = begin_return(system, "17")

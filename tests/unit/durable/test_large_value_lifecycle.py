@@ -87,6 +87,7 @@ async def trim_all(system, session: str) -> None:
     await parts_of(system.client).history.trim(session, before=(await system.client.heads([session]))[session] + 1)
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_workers_free_arguments_with_the_last_message_that_has_them(system):
     async with system.working(app):
@@ -134,6 +135,7 @@ async def test_a_result_stays_until_it_leaves_the_archive(system):
         assert await after_review(system) == 0
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_a_schedule_and_a_suspended_call_keep_their_arguments_without_their_messages(system):
     box = system.client.actor(Box, "b")
@@ -226,6 +228,7 @@ async def test_an_actor_that_forgets_itself_loses_its_values(system):
         await until_stored(system, 0)
 
 
+@pytest.mark.part("programs")
 @pytest.mark.bounds(result_lease_ms=0)
 @in_system
 async def test_an_awaited_result_outlasts_its_forgotten_actor_until_the_caller_ends(system):
@@ -264,6 +267,7 @@ async def test_values_follow_their_actor_into_added_partitions(system, id):
         await until_stored(system, 1)
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_a_full_system_refuses_a_value_and_still_frees_values(system):
     async with system.working(app):
@@ -279,6 +283,7 @@ async def test_a_full_system_refuses_a_value_and_still_frees_values(system):
             await until_stored(system, 0)
 
 
+@pytest.mark.part("programs")
 @pytest.mark.parametrize("answer", ["return", "reply"])
 @in_system
 async def test_a_rebuild_reads_large_arguments_and_compares_large_answers(system, answer):

@@ -105,6 +105,7 @@ def may_read(session: str, *patterns: str) -> bool:
     return bool(Rights("eve", read=patterns).may("read")(session))
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_each_session_has_a_kind_and_goes_where_and_when_its_kind_says(system):
     travel = await use_every_feature(system)
@@ -138,6 +139,7 @@ async def test_each_session_has_a_kind_and_goes_where_and_when_its_kind_says(sys
     assert [name for name, data in left.items() if SECRET in data] == []
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_removing_a_group_leaves_only_what_belongs_to_no_group(system):
     await use_every_feature(system)

@@ -83,6 +83,7 @@ VALUES = st.recursive(
 )
 
 
+@pytest.mark.part("web")
 @given(st.lists(VALUES.filter(lambda value: value != [])), st.sampled_from([None, 1]))
 def test_posted_json_is_read_back_unchanged_except_that_top_level_arrays_are_flattened(
     posted: list[Any], indent: int | None
@@ -184,6 +185,7 @@ async def test_requests_beyond_the_memory_limit_for_bodies_wait_and_are_all_stor
     assert sorted(body[0] for body in await system.bodies("b")) == [*range(24)]
 
 
+@pytest.mark.part("web")
 @in_system
 async def test_a_post_of_two_mib_is_one_message(system: System) -> None:
     async with serving(system) as http:
@@ -380,6 +382,7 @@ async def test_only_the_creator_or_a_member_with_the_trim_right_can_close_a_stre
         assert [(await close("stream/python", **who)).status for who in (ann, admin)] == [403, 204]
 
 
+@pytest.mark.part("web")
 @in_system
 async def test_member_above_its_rate_limits_is_throttled_without_affecting_others(system: System) -> None:
     clock = asyncio.get_running_loop().time
@@ -399,6 +402,7 @@ async def test_member_above_its_rate_limits_is_throttled_without_affecting_other
             assert clock() - began_s > 4
 
 
+@pytest.mark.part("web")
 @in_system
 async def test_the_default_rate_limit_allows_200_requests_per_second(system: System) -> None:
     async with serving(system, has_key=True) as http:
@@ -407,6 +411,7 @@ async def test_the_default_rate_limit_allows_200_requests_per_second(system: Sys
         assert asyncio.get_running_loop().time() - began_s < 10  # 200 a second
 
 
+@pytest.mark.part("web")
 @in_system
 async def test_readers_above_the_connection_limit_wait_in_a_bounded_queue_without_blocking_writes(system: System) -> None:
     async with serving(system, has_key=True, limits=Limits(http_queued_max=2)) as http:

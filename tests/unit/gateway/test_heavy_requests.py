@@ -75,6 +75,7 @@ def parsed_sizes() -> Iterator[list[int]]:
         sys.setprofile(None)
 
 
+@pytest.mark.part("web")
 @in_system
 async def test_no_route_parses_many_small_items_on_the_event_loop(system):
     async with system.working(app), serving(system) as (ann, _):
@@ -102,6 +103,7 @@ async def test_no_route_parses_many_small_items_on_the_event_loop(system):
         assert max(sizes) < 50_000
 
 
+@pytest.mark.part("web")
 @in_system
 async def test_a_member_occupies_only_one_process_even_if_it_disconnects(system):
     async with serving(system) as (ann, bob):
@@ -131,6 +133,7 @@ async def test_a_pattern_that_backtracks_is_stopped_and_charged_to_its_member(sy
         assert ((await slowed).status, clock() > began_s + 1) == (200, True)
 
 
+@pytest.mark.part("web")
 @in_system
 async def test_a_child_process_that_has_died_is_replaced(system):
     async with serving(system) as (ann, _):

@@ -31,6 +31,7 @@ def shop(system):
     return system
 
 
+@pytest.mark.part("programs")
 @pytest.mark.parametrize("is_async", [False, True])
 @pytest.mark.parametrize("is_one_way", [False, True])
 def test_a_reference_to_the_first_system_is_reported(shop, is_async, is_one_way):
@@ -85,6 +86,7 @@ def test_a_run_that_fails_before_its_crash_does_not_blame_the_crash(shop):
     assert "first system" in note
 
 
+@pytest.mark.part("programs")
 def test_the_calls_of_a_fixture_do_not_shift_the_crash_points(shop):
     crashes = []
 

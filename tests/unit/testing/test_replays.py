@@ -121,6 +121,7 @@ def test_a_slip_of_a_handler_fails_the_end_of_the_test():
         system.client.send("feed/1", b"")
 
 
+@pytest.mark.part("programs")
 def test_a_long_journal_is_replayed(system):
     system.client.actor(Shop, "1").many("")
     with pytest.raises(HandlerFailed, match="step 'last'"):
@@ -156,6 +157,7 @@ def test_allowed_differences_are_listed_and_change_nothing(system):
     assert system.failures == []
 
 
+@pytest.mark.part("programs")
 def test_a_difference_that_the_test_has_accepted_is_no_failure(system):
     system.allow_failures()
     handle = system.client.actor(Shop, "1").order.start("id", "argument", "wait")

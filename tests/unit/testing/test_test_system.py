@@ -34,6 +34,7 @@ def echo(event, ctx):
 # ---------------------------------------------------------------------- the clock
 
 
+@pytest.mark.part("programs")
 def test_a_daily_timer_fires_thirty_times_each_at_its_own_time(system):
     def daily(event, ctx):
         if event.timer:
@@ -221,6 +222,7 @@ def test_a_test_that_waits_for_a_retry_does_not_hang(system):
     assert app.state(system.client, "s", after=system.client.send("s", b"")) == {"attempts": 5}
 
 
+@pytest.mark.part("programs")
 def test_settle_raises_the_traceback_of_a_failing_handler(system):
     system.start(app_of(failing(100)))
     system.client.send("s", b"")
@@ -243,6 +245,7 @@ def test_closing_reports_a_failure_that_the_test_has_not_seen():
         system.settle()
 
 
+@pytest.mark.part("programs")
 def test_a_handler_that_waits_forever_is_reported_with_its_line():
     async def stuck(event, ctx):
         await asyncio.Event().wait()
@@ -253,6 +256,7 @@ def test_a_handler_that_waits_forever_is_reported_with_its_line():
             system.settle()
 
 
+@pytest.mark.part("programs")
 def test_a_handler_that_blocks_its_worker_is_reported_with_its_line():
     released = threading.Event()
     with TestSystem(app_of(lambda event, ctx: released.wait()), timeout_s=0.2) as system:
@@ -400,6 +404,7 @@ assert settings == (gc.get_threshold(), gc.get_freeze_count(), sys.getswitchinte
 """
 
 
+@pytest.mark.part("programs")
 def test_a_test_system_needs_no_ray_no_data_files_and_no_ports(tmp_path, monkeypatch):
     """It leaves nothing behind."""
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))

@@ -165,6 +165,7 @@ def test_no_order_adds_a_timeout_or_lets_a_long_sleep_escape_one(system):
     test(system)
 
 
+@pytest.mark.part("programs")
 def test_a_hung_thread_times_out_and_an_open_socket_holds_nothing_up(system):
     async def body(ctx):
         ours, theirs = socket.socketpair()
@@ -188,6 +189,7 @@ def test_a_hung_thread_times_out_and_an_open_socket_holds_nothing_up(system):
     test(system)
 
 
+@pytest.mark.part("programs")
 def test_a_varied_run_may_bypass_its_crash(system):
     numbers, crashes = itertools.count(), []
 

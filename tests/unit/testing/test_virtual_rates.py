@@ -79,6 +79,7 @@ def test_nested_rates_follow_the_clock(system, is_plain):
     assert [handle.result() for handle in handles] == [None] * 8
 
 
+@pytest.mark.part("programs")
 def test_a_job_of_capped_calls_outlasts_the_default_timeout(system):
     handle = system.client.actor(Page, "all").crawl.start(7)
     system.advance(hours=2)

@@ -153,6 +153,7 @@ def test_the_clock_waits_for_a_use_of_a_limit_that_is_on_its_way(slow_grants, sy
     assert handle.result() == 0
 
 
+@pytest.mark.part("programs")
 def test_a_blocking_call_to_a_sleeping_method_gets_a_hint_and_continues(system):
     sleeper = system.client.actor(Sleeper, "1")
     with pytest.raises(CallTimeout, match=r"'Sleeper/other' waits for the sleep 'nap'.*system\.advance"):

@@ -215,6 +215,7 @@ def test_memory_is_bounded_while_a_long_journal_is_read() -> None:
     assert record.first_seq == 3, "the oldest are found again"
 
 
+@pytest.mark.part("core")
 def test_disk_space_of_merged_segments_is_freed(tmp_path: Path) -> None:
     log = Log([(k % 3, k % 2, 1) for k in range(8000)])
     keeper = log.keeper(tmp_path, limits=SMALL)

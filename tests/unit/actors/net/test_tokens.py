@@ -213,6 +213,7 @@ async def test_a_burst_of_tls_handshakes_from_a_new_host_runs_mostly_outside_the
     assert [*first_threads.values()].count(loop_thread) <= 8
 
 
+@pytest.mark.part("core")
 @in_loop
 async def test_host_with_repeated_handshake_failures_is_throttled_but_not_locked_out(tmp_path: Path) -> None:
     trust = Trust("t", tls=str(issue(tmp_path)))

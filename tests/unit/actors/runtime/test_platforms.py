@@ -46,6 +46,7 @@ def test_opening_a_store_on_an_unsupported_platform_gives_an_error_that_names_th
         Acceptor.open(tmp_path, cluster="c", fresh_acceptor="0" * 32, limits=DEFAULT_LIMITS)
 
 
+@pytest.mark.part("core")
 def test_whether_ray_requires_a_token_is_read_from_ray_and_not_from_the_environment():
     program = """
 import os, ray

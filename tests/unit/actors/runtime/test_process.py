@@ -38,6 +38,7 @@ def test_a_worker_program_collects_rarely_unless_it_has_its_own_threshold(own, i
         gc.set_threshold(*before)
 
 
+@pytest.mark.part("core")
 @fails_without(process, "rare_collections", ", 1, 1)", ")")
 def test_a_worker_program_frees_the_cycles_that_have_outlived_its_young_collections():
     gc.collect()

@@ -123,6 +123,7 @@ async def test_a_retry_that_already_waits_for_its_original_is_not_read_again(sys
     assert [note.code for ack in sender.messages[wire.Acked] if ack.id == 2 for note in ack.notes] == [Code.CONFLICTING_RETRY]
 
 
+@pytest.mark.part("core")
 @pytest.mark.parametrize("kind", [wire.States, wire.Recalls, wire.Pages], ids=lambda kind: kind.label())
 @in_system
 async def test_a_store_that_has_time_for_one_session_per_request_is_not_asked_for_all_others_each_time(system, stores, kind):
@@ -270,6 +271,7 @@ def reads_of_three_stores(root, stores, delay_s, waves, limits=DEFAULT_LIMITS):
     return stores.asked[wire.Pages] / len(SESSIONS)
 
 
+@pytest.mark.part("core")
 @pytest.mark.parametrize("is_bounded", [True, False])
 def test_the_reads_of_a_busy_store_are_not_repeated_on_the_others(tmp_path, stores, is_bounded):
     limits = DEFAULT_LIMITS if is_bounded else tuned(reads_at_once_max=1_000)

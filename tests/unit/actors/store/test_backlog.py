@@ -64,6 +64,7 @@ def test_the_next_sweep_is_due_later_if_the_log_has_more_sessions(sessions, due_
     assert [backlog.is_sweep_due(0, due_mib * MIB + more) for more in (-1, 0)] == [False, True]
 
 
+@pytest.mark.part("core")
 @in_system
 async def test_a_writer_slows_only_the_heavy_client_and_only_while_its_store_is_behind(system):
     async def sends_in(seconds, client, body):

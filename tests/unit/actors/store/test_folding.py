@@ -161,6 +161,7 @@ def test_stores_that_fold_at_different_times_give_the_answers_of_the_whole_log(n
     assert problems_of(log, {str(k): store.frames(1, log.last) for k, store in enumerate(log.stores)}) == []
 
 
+@pytest.mark.part("core")
 def test_a_session_is_folded_although_each_of_its_frames_begins_with_a_skip(new_store):
     """An import writes such frames."""
     log = Log([store := new_store()])
@@ -248,6 +249,7 @@ def test_a_removal_erases_folded_bodies_that_were_too_few_to_compact(new_store, 
     assert not has_text()
 
 
+@pytest.mark.part("core")
 def test_a_store_finds_the_messages_of_a_sender_whether_or_not_they_are_folded(new_store):
     log = Log([store := new_store(sent_by_messages_max=7, fold_pieces_max=40)])
     write(log, 600, aliases=False)
@@ -262,6 +264,7 @@ def test_a_store_finds_the_messages_of_a_sender_whether_or_not_they_are_folded(n
         assert found == [seq for seq in log.seqs[session, SENDERS[1]].values() if seq and log.bodies[session][seq - 1]]
 
 
+@pytest.mark.part("core")
 @pytest.mark.parametrize("is_at_restart", [False, True])
 def test_a_damaged_span_is_repaired_from_a_store_that_has_its_frames(new_store, is_at_restart):
     log = Log([store := new_store(), other := new_store()])
@@ -287,6 +290,7 @@ def test_a_damaged_span_is_repaired_from_a_store_that_has_its_frames(new_store, 
     assert problems_of(log, {"store": store.frames(1, log.last)}) == []
 
 
+@pytest.mark.part("core")
 def test_a_copy_continues_inside_a_span_and_refuses_another_epoch(new_store):
     log = Log([store := new_store(), dense := new_store()])
     write(log, 600)

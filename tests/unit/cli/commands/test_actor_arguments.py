@@ -114,6 +114,7 @@ def test_resume_is_no_command_and_names_both_meanings(capsys, words):
     assert re.search("handlers unpause.*handlers retry", capsys.readouterr().err)
 
 
+@pytest.mark.part("programs")
 def test_the_status_shows_each_error_once_with_the_status_of_its_sessions(system, trilogue):
     system.allow_failures()
     system.client.post_many([(f"event-{k}", b"x" if k else b"") for k in range(41)]).result()

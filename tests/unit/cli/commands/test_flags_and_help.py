@@ -5,6 +5,7 @@ from importlib.metadata import entry_points
 from types import SimpleNamespace
 from typing import Annotated
 
+import pytest
 import typer
 
 from trilogue.cli import main as cli
@@ -43,6 +44,7 @@ def test_the_help_lists_a_command_of_another_package(capsys):
     assert f"{OTHERS}:\n  extra" in capsys.readouterr().out
 
 
+@pytest.mark.part("programs")
 def test_no_description_is_cut_off_at_any_depth(capsys, monkeypatch):
     tea, kinds = typer.Typer(help="Brew " + "very " * 30 + "strong tea."), typer.Typer(help="Choose " + "the " * 30 + "kind.")
     kinds.command("green", help="Brew it " + "very " * 30 + "gently, e.g. for guests. This is not listed.")(lambda: None)

@@ -31,6 +31,7 @@ def test_the_list_has_the_first_sentence_of_each_command():
         assert name in groups or command.callback.__module__ == f"trilogue.cli.commands.{OWN_COMMANDS[name].module}"
 
 
+@pytest.mark.part("programs")
 @pytest.mark.parametrize(("words", "wanted"), [(["--help"], set()), (["--version"], set()), (["send", "--help"], {"sessions"})])
 def test_no_other_command_is_loaded(words, wanted):
     loaded = {name.removeprefix("trilogue.cli.commands.") for name in run(*words).stderr.split()}
@@ -38,6 +39,7 @@ def test_no_other_command_is_loaded(words, wanted):
     assert wanted or "trilogue.client" not in loaded
 
 
+@pytest.mark.part("programs")
 def test_the_command_of_another_package_is_listed_and_runs(tmp_path):
     (tmp_path / "tea.py").write_text(PLUGIN)
     (metadata := tmp_path / "tea-1.dist-info").mkdir()

@@ -229,6 +229,7 @@ def test_traceback_of_a_bug_bypasses_the_ray_excepthook(monkeypatch: pytest.Monk
     assert sys.excepthook is sys.__excepthook__
 
 
+@pytest.mark.part("programs")
 def test_a_port_that_speaks_another_protocol_gives_a_one_line_error(tmp_path: Path) -> None:
     (tmp_path / "token").write_text("secret")
     with socket.create_server(("127.0.0.1", 0)) as other:
@@ -280,6 +281,7 @@ def test_json_to_a_closed_pipe_still_exits_1_for_an_unhealthy_system(monkeypatch
         assert cli.run(["status", "--json"]) == 1
 
 
+@pytest.mark.part("programs")
 def test_characters_that_the_terminal_cannot_encode_are_escaped_and_json_stays_valid() -> None:
     program = (
         "from trilogue.actors.protocol.messages import Message; from trilogue.cluster import terminal\n"

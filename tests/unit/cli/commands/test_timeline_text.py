@@ -87,6 +87,7 @@ def desk(*, has_hold: bool = True) -> App:
     return app
 
 
+@pytest.mark.part("programs")
 @pytest.mark.parametrize("how", ["undoes", "does not undo", "has lost its method"])
 @in_system
 async def test_a_stopped_call_says_so_if_it_has_compensated_nothing(system: System, how: str) -> None:

@@ -3,6 +3,8 @@
 import asyncio
 from dataclasses import dataclass
 
+import pytest
+
 from in_process_system import in_system
 from trilogue import App, Context
 from trilogue.cli.operations.handler_groups import retry_parked
@@ -23,6 +25,7 @@ class Job:
         return "done"
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_a_choice_waits_for_a_brief_attempt_and_is_refused_during_a_long_one(system):
     async with system.working(app):

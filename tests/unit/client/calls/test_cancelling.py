@@ -102,6 +102,7 @@ async def test_a_call_that_does_not_exist_cannot_be_cancelled_in_advance(system:
         assert await desk.note("two") == ["one", "two"]
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_actors_learn_that_their_calls_were_cancelled_and_do_not_repeat_them(system: System) -> None:
     busy, one_way, awaiting = (system.client.actor(Desk, name) for name in ("busy", "one-way", "awaiting"))
@@ -117,6 +118,7 @@ async def test_actors_learn_that_their_calls_were_cancelled_and_do_not_repeat_th
         assert await one_way.note("end") == ["CallCancelled: the call was cancelled before it began", "end"]
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_a_cancellation_wins_against_a_worker_that_commits_without_pause(system: System) -> None:
     desk = system.client.actor(Desk, "a")

@@ -88,6 +88,7 @@ def permits(monkeypatch):
     return found
 
 
+@pytest.mark.part("programs")
 @pytest.mark.parametrize("cap", [1, 5])
 @in_system
 async def test_every_kind_of_call_shares_the_cap_across_workers_and_partitions(system, cap):
@@ -141,6 +142,7 @@ async def test_a_call_releases_its_permit_while_it_waits_for_a_retry(system):
     assert service.begun == ["flaky", "between", "flaky"]
 
 
+@pytest.mark.part("programs")
 @pytest.mark.parametrize("is_killed", [False, True], ids=["stopped", "killed"])
 @in_system
 async def test_the_permits_of_a_stopped_or_killed_worker_go_to_another_worker(system, permits, is_killed):
@@ -157,6 +159,7 @@ async def test_the_permits_of_a_stopped_or_killed_worker_go_to_another_worker(sy
     assert len(service.begun) == (10 if is_killed else 8)
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_the_cap_holds_while_connections_are_lost(system, permits):
     app, Mailer, _, service = capped(3)

@@ -87,6 +87,7 @@ async def test_a_paused_caller_gets_an_expired_outcome_and_holds_no_others(syste
     assert await kept_bytes(system) == b""
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_forgetting_an_actor_deletes_its_kept_outcomes(system):
     await pause_until_expired(system, "ann", "blood")

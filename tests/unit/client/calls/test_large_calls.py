@@ -187,6 +187,7 @@ async def leave_in_file(system):
     return path
 
 
+@pytest.mark.part("programs")
 @pytest.mark.parametrize("are_collected", [False, True])
 @in_system
 async def test_the_next_client_of_an_outbox_file_finishes_a_call_that_was_cut_off(system, are_collected):
@@ -330,6 +331,7 @@ async def test_a_restricted_caller_gets_large_results_but_cannot_use_a_reference
         assert await shelf.put("") == [SIZE, 0]
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_http_and_the_command_line_get_large_results(system):
     def command(method, *words, **options):

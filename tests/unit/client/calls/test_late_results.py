@@ -26,6 +26,7 @@ def results_of(client, calls):
     return asyncio.gather(*(CallHandle(client.actor(Echo, id).say, seq).result() for id, seq in calls), return_exceptions=True)
 
 
+@pytest.mark.part("programs")
 @pytest.mark.parametrize(("count", "times", "reads_max"), [(200, 1, 20), (40, 300_000, 40)], ids=["small", "beyond a page"])
 @in_system
 async def test_many_results_share_their_reads(system, reads, count, times, reads_max):

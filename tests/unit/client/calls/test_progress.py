@@ -90,6 +90,7 @@ def seen(system, handle):
 PACKED = {"stage": "packed", "pin": "**********"}
 
 
+@pytest.mark.part("programs")
 @pytest.mark.real_clock
 def test_it_follows_a_call_from_its_turn_to_its_end_without_a_worker(depot):
     parcel = depot.client.actor(Parcel, "a")
@@ -112,6 +113,7 @@ def test_it_follows_a_call_from_its_turn_to_its_end_without_a_worker(depot):
     assert ends == [("succeeded", "labelled"), ("failed", "labelled"), ("stopped", PACKED), ("done", "labelled")]
 
 
+@pytest.mark.part("programs")
 @pytest.mark.real_clock
 @pytest.mark.parametrize("starts", [False, True])
 def test_the_children_that_a_call_awaits_stay_visible_after_a_crash_and_without_a_worker(depot, starts):
@@ -129,6 +131,7 @@ def test_the_children_that_a_call_awaits_stay_visible_after_a_crash_and_without_
     assert seen(depot, handle) == ("suspended", ["signal:receipt"], None)
 
 
+@pytest.mark.part("programs")
 @pytest.mark.real_clock
 def test_a_failing_call_has_the_status_that_a_listing_shows_and_a_resumed_one_that_of_its_continuation(depot):
     outages.add("power")
@@ -144,6 +147,7 @@ def test_a_failing_call_has_the_status_that_a_listing_shows_and_a_resumed_one_th
     assert seen(depot, failed) == ("suspended", ["signal:loaded"], "loading")
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_a_call_shows_the_limit_that_it_waits_for(system):
     async with system.working(app):

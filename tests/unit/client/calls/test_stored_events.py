@@ -127,6 +127,7 @@ async def test_a_signal_that_beats_an_uncommitted_timeout_discards_what_followed
         assert await values_of(events, shown) == ["asking"]
 
 
+@pytest.mark.part("programs")
 @pytest.mark.parametrize("id", ["t", LONG], ids=lambda id: id[0])
 @in_system
 async def test_writers_and_readers_continue_across_a_division(system, id):
@@ -215,6 +216,7 @@ async def test_a_token_reads_the_events_of_the_actors_that_it_may_read_and_no_ot
         assert {one.session for one in await client.sessions()} == {"Talk/ann", f"Talk/{LONG}"}
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_a_rebuild_emits_nothing_and_removing_the_group_deletes_the_events(system):
     async with system.working(app):

@@ -33,6 +33,7 @@ async def begin_bulk_work(client, actors):
         actor.heard.clear()
 
 
+@pytest.mark.part("core")
 @in_loop
 async def test_a_client_that_is_alone_submits_its_whole_backlog():
     async with systems({}) as (client, actors):
@@ -72,6 +73,7 @@ async def test_partitions_take_turns_and_one_that_stalls_does_not_hold_up_the_ot
         actors[0].release()
 
 
+@pytest.mark.part("core")
 @in_loop
 async def test_the_window_is_lifted_when_the_light_user_has_left():
     async with systems({}) as (client, actors):
@@ -85,6 +87,7 @@ async def test_the_window_is_lifted_when_the_light_user_has_left():
         actors[0].release()
 
 
+@pytest.mark.part("core")
 @pytest.mark.parametrize("remaining", [[], [1]])
 @in_loop
 async def test_the_window_is_lifted_by_the_next_report_if_no_partition_has_a_light_user_any_more(remaining):
@@ -115,6 +118,7 @@ async def test_a_linked_partition_is_asked_often_only_while_it_has_a_light_user(
         actors[0].release()
 
 
+@pytest.mark.part("core")
 @in_loop
 async def test_a_heavy_client_yields_as_soon_as_it_is_notified_of_a_light_user():
     async with systems({}) as (client, actors):

@@ -152,6 +152,7 @@ def test_open_fails_without_a_known_system_even_with_an_outbox_file(tmp_path: Pa
         asyncio.run(enter())
 
 
+@pytest.mark.part("core")
 def test_importing_the_client_does_not_import_ray() -> None:
     program = "import sys, trilogue.client; sys.exit('ray' in sys.modules)"
     assert subprocess.run([sys.executable, "-c", program], check=False).returncode == 0

@@ -50,6 +50,7 @@ async def test_a_slow_request_is_sent_once(system, heard, message_type):
     assert not isinstance(outcome, Exception)
 
 
+@pytest.mark.part("core")
 @fails_without(PartitionLink, "ask_now", ", timeout_ms=timeout_ms", "")
 @in_system
 async def test_a_slow_write_is_sent_once(system, heard):
@@ -93,6 +94,7 @@ class Unserved:
         pass
 
 
+@pytest.mark.part("core")
 @fails_without(Caller, "_sweep", "SCAN_GAP_S_EACH", "0")
 @in_system
 async def test_many_calls_time_out_in_few_scans(system):

@@ -63,6 +63,7 @@ async def usual_size(partitions, count, limits=QUICK, **posting):
         return median(size for size in sizes(actors) for _ in range(size))
 
 
+@pytest.mark.part("core")
 @pytest.mark.parametrize("burst", [2, 6])
 @pytest.mark.parametrize("partitions", [3, 12])
 @in_loop
@@ -71,6 +72,7 @@ async def test_submissions_are_as_large_with_many_partitions_as_with_one(partiti
     assert await usual_size(partitions, partitions * count, burst=burst) >= 0.9 * await usual_size(1, count, burst=burst)
 
 
+@pytest.mark.part("core")
 @in_loop
 async def test_a_full_submission_does_not_wait_for_the_other_partitions():
     limits = Limits(post_linger_ms=2, send_linger_ms=1, submit_bytes_max=32 * 1024)
@@ -104,6 +106,7 @@ URGENT = {
 }
 
 
+@pytest.mark.part("core")
 @pytest.mark.parametrize("kind", URGENT)
 @in_loop
 async def test_what_is_urgent_does_not_wait_for_the_posts_to_other_partitions(kind):
@@ -143,6 +146,7 @@ async def test_the_delay_is_not_extended_for_a_partition_that_the_flood_spares()
             assert clock() - began < 1.5 * LINGER_S
 
 
+@pytest.mark.part("core")
 @in_loop
 async def test_the_delay_is_bounded_however_many_partitions_there_are():
     async with flooded(24) as client:

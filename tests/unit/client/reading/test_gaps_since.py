@@ -146,6 +146,7 @@ async def test_an_empty_batch_moves_the_cursor_of_a_quiet_pattern(system):
         assert [one.body for one in await messages.batch(timeout_s=60)] == [b"at last"]
 
 
+@pytest.mark.sampled("core", every=6)
 @pytest.mark.parametrize("begin", [None, "first", "now"])
 @pytest.mark.parametrize("before", [3, 5])
 @in_system

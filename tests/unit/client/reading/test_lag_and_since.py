@@ -110,6 +110,7 @@ async def test_the_lag_counts_neither_removed_messages_nor_those_that_the_token_
         assert len(await stored(member, since=timedelta(seconds=15))) == 1
 
 
+@pytest.mark.part("core")
 @pytest.mark.usefixtures("virtual_log_time")
 @in_system
 async def test_a_reader_begins_exactly_at_a_time(system):

@@ -97,6 +97,7 @@ async def test_every_kind_of_session_is_delivered_in_its_current_form(system, st
     await check_every_kind_of_session(system, state)
 
 
+@pytest.mark.part("core")
 @fails_without(searches, "_is_changed", " or location.first_seq <= index.last_edited(session)", "")
 @in_system
 async def test_batches_that_are_cut_short_lose_nothing(system):
@@ -164,6 +165,7 @@ async def test_a_trimmed_session_ends_the_subscription_and_a_deleted_one_does_no
     assert (raised.value.session, raised.value.first_available) == (ROOMS[7], 2)
 
 
+@pytest.mark.part("core")
 @in_system
 async def test_a_backlog_beyond_the_window_arrives_whole_with_a_restricted_token(system):
     rooms = [f"room-{k}" for k in range(4400)]

@@ -36,6 +36,7 @@ def settle(rng: Random, sites: dict[str, Site], replicas: dict[int, set[str]]) -
     return done
 
 
+@pytest.mark.part("core")
 @sizes("runs", ci=30, long=2_000)
 def test_clusters_of_up_to_64_machines_settle_evenly_with_their_copies_apart(runs: int) -> None:
     for seed in range(runs):

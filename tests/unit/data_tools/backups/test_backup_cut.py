@@ -127,6 +127,7 @@ async def test_a_cut_has_the_cause_of_each_effect_however_late_one_writer_is_rea
         relaying.cancel()
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_a_cut_is_refused_if_the_holds_always_expire(system: System) -> None:
     with pytest.MonkeyPatch.context() as patch:

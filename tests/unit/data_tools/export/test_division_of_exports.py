@@ -75,6 +75,7 @@ async def test_an_export_continues_with_edits_and_deletions(system, counts):
     assert await problems(system) == ["missing"]
 
 
+@pytest.mark.part("programs")
 @pytest.mark.parametrize("partition", [None, 1])
 @in_system
 async def test_an_export_that_a_division_interrupts_finishes(system, patch, partition):

@@ -14,6 +14,7 @@ from trilogue.actors.store.reader import StoreReader
 from trilogue.data_tools.export.exporting import ExportSelection, export
 
 
+@pytest.mark.part("programs")
 @pytest.mark.parametrize("outage_s", [80, 180])
 @in_system
 async def test_an_export_outlasts_an_outage_of_up_to_two_minutes(system: System, tmp_path_factory: Any, outage_s: int) -> None:

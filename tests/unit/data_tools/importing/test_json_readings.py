@@ -163,6 +163,7 @@ def random_message(rng: random.Random, number: int) -> dict[str, Any]:
     return dict(rng.sample(items, len(items)))
 
 
+@pytest.mark.part("programs")
 @pytest.mark.parametrize("seed", range(2))
 def test_what_is_stored_equals_a_model_of_the_file(system, tmp_path, seed) -> None:
     rng = random.Random(seed)

@@ -62,6 +62,7 @@ def test_a_round_looks_up_only_the_changed_sessions(old, new, move, monkeypatch)
     assert (report.stored, report.already_present, report.sessions) == (1, 119, 40)
 
 
+@pytest.mark.part("programs")
 def test_a_round_without_changes_reads_nothing_about_each_session(old, new, move, monkeypatch):
     old.client.replace("room-1", 2, b"edited")
     first = move()
@@ -89,6 +90,7 @@ def test_an_edit_that_is_newer_than_its_row_arrives_with_the_next_round(old, new
     assert contents(new) == contents(old)
 
 
+@pytest.mark.part("programs")
 def test_each_kind_of_change_arrives_with_the_next_round(old, new, move):
     move()
     for change in (

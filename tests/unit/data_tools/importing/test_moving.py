@@ -50,6 +50,7 @@ def new(old) -> Iterator[TestSystem]:
         yield system
 
 
+@pytest.mark.part("programs")
 def test_the_last_round_gives_the_grants_once(old, new, tmp_path, monkeypatch) -> None:
     give_clients(monkeypatch, export_file_items_max=2)
     old.client.actor(Door, "front").admit("zoë~")
@@ -121,6 +122,7 @@ async def create_closed(system: TestSystem, session: str) -> None:
         )
 
 
+@pytest.mark.part("programs")
 def test_both_reports_count_what_stays_behind(old, new, tmp_path) -> None:
     for door in ("front", "back"):
         old.client.actor(Door, door).admit("bob")

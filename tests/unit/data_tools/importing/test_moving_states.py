@@ -253,6 +253,7 @@ def test_unfinished_calls_continue_with_their_steps_signals_events_and_children(
     assert moved.result()[::2] == long.result()[::2]
 
 
+@pytest.mark.part("programs")
 def test_waiting_calls_run_once_with_their_sends_replies_keys_and_times(old, new, tmp_path) -> None:
     old.client.actor(Till, "ann").add(10)
     first_round(old, new, tmp_path)
@@ -278,6 +279,7 @@ def test_a_forgotten_session_without_handlers_is_not_paused(old, tmp_path) -> No
     assert export_to(old, tmp_path)["paused"] == {}
 
 
+@pytest.mark.part("programs")
 def test_the_sends_of_a_last_commit_are_stored_once(old, new, tmp_path, monkeypatch) -> None:
     old.client.actor(Till, "ann").pay("bob", 1)
     old.settle()
@@ -303,6 +305,7 @@ def test_the_sends_of_a_last_commit_are_stored_once(old, new, tmp_path, monkeypa
     assert (total_of(new, "bob"), len(bodies(new, "receipts"))) == (107, 3)
 
 
+@pytest.mark.part("programs")
 def test_a_failure_that_is_only_in_its_actors_commit_is_listed_after_the_move(old, new, tmp_path, monkeypatch) -> None:
     async def never(*_: object) -> None:
         await asyncio.Event().wait()
@@ -365,6 +368,7 @@ def test_a_forgotten_state_leaves_the_export_and_the_new_system(old, new, tmp_pa
     assert with_client(new.client, stored_bytes) < 10_000
 
 
+@pytest.mark.part("programs")
 def test_a_state_that_changes_during_the_export_would_be_paused_until_the_next_round(old, new, tmp_path, monkeypatch) -> None:
     for name in ("ann", "cy"):
         old.client.actor(Till, name).add(10)
@@ -426,6 +430,7 @@ def test_only_selected_states_move_and_a_parent_without_its_child_is_paused(old,
     assert [new.client.actor(Till, name).add(1) for name in ("ann", "bob")] == [2, 1]
 
 
+@pytest.mark.part("programs")
 def test_a_group_that_began_now_still_skips_the_older_messages(old, new, tmp_path) -> None:
     late = App("late", begin="now")
     late.on("news-*")(lambda event, ctx: ctx.send("seen", event.body))

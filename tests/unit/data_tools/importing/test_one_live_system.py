@@ -170,6 +170,7 @@ def test_an_import_stops_if_no_supervisor_can_keep_new_keys_apart(old, new, tmp_
     assert new.client.history("room") == [] if messages_only else closed(new)
 
 
+@pytest.mark.part("programs")
 def test_stored_times_move_and_stay_in_order_across_sessions_and_rounds(old, new, tmp_path) -> None:
     rooms = [f"room-{k}" for k in range(7)]
     for is_last in (False, False, True):
@@ -210,6 +211,7 @@ def test_keys_move_with_the_rest_of_their_time(old, new, tmp_path) -> None:
     assert new.client.send("room", b"first", key="once").seq == 5
 
 
+@pytest.mark.part("programs")
 def test_sessions_that_an_earlier_round_has_left_out_cannot_follow(old, new, tmp_path) -> None:
     old.advance(hours=1)
     for k in range(8):

@@ -71,6 +71,7 @@ def test_each_round_repeats_the_edits_and_trims_and_the_last_one_closes_sessions
         new.client.send("room", b"late")
 
 
+@pytest.mark.part("programs")
 def test_trimmed_rows_are_skipped_unless_they_are_revived(old, new, move, tmp_path) -> None:
     export_to(old, tmp_path / "moved")
     old.client.trim("room", before=3)
@@ -94,6 +95,7 @@ def test_any_number_of_messages_may_expire_between_two_rounds(old, new, move) ->
         assert shown(new) == [(last, b"x")]
 
 
+@pytest.mark.part("programs")
 def test_a_closed_session_is_deleted_and_created_again_by_another_member(old, new, move) -> None:
     close(old)
     move()
@@ -121,6 +123,7 @@ def test_an_edit_during_an_export_arrives_with_the_next_round(old, new, move, mo
     assert (move().notes, shown(new)[0]) == ((), (1, b"late"))
 
 
+@pytest.mark.part("programs")
 def test_a_run_with_a_restricted_token_is_no_round_and_blocks_no_later_one(old, new, move, tmp_path) -> None:
     move()
     old.client.replace("room", 1, b"first")

@@ -101,6 +101,7 @@ async def test_a_flood_keeps_to_half_of_the_limit_and_every_error_is_kept_or_rep
     assert (await failure_counts(system.client, "bytes"))["dropped"] == counts["dropped"]
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_a_limit_that_is_set_later_takes_refusals_before_errors_and_reports_none_of_them(system):
     inbox = system.client.actor(Inbox, "1")
@@ -114,6 +115,7 @@ async def test_a_limit_that_is_set_later_takes_refusals_before_errors_and_report
     assert "dropped" not in await failure_counts(system.client, "bytes")
 
 
+@pytest.mark.part("programs")
 @pytest.mark.parametrize("document", [DOCUMENT, bytes(2_200_000)], ids=["small", "large"])
 @in_system
 async def test_discarding_frees_the_copies_and_leaves_the_calls_and_the_other_failures(system, document):

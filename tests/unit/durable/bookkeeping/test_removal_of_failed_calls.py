@@ -280,6 +280,7 @@ async def test_a_scheduled_call_is_gone_after_a_forgetting_that_knows_no_failed_
         assert await order(system).count() == 1
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_removing_a_group_frees_its_notes_work_and_lists(system):
     async with system.working(app):
@@ -309,6 +310,7 @@ async def test_removing_the_message_needs_no_worker_and_takes_the_kept_copies(sy
     await until_off_disk(system, SECRET)
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_the_other_failures_of_the_actor_stay_even_after_a_division(system):
     async with system.working(app):
@@ -360,6 +362,7 @@ async def test_after_a_restricted_removal_the_call_cannot_be_resumed_and_a_worke
         await until_off_disk(system, SECRET)
 
 
+@pytest.mark.part("programs")
 @pytest.mark.parametrize("how", ["erase", "replace"])
 @in_system
 async def test_a_call_whose_message_is_removed_while_it_runs_is_not_kept(system, how):
@@ -437,6 +440,7 @@ async def test_a_waiting_continuation_does_not_run_after_a_restricted_erasure(sy
         assert await order(system).count() == 0
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_a_settled_chain_does_not_run_again_for_its_parent_after_an_erasure(system):
     async with system.working(app):
@@ -449,6 +453,7 @@ async def test_a_settled_chain_does_not_run_again_for_its_parent_after_an_erasur
         assert await order(system).count() == 1
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_a_skipped_call_is_erased_although_no_worker_has_published_its_note(system):
     async with system.working(app):
@@ -477,6 +482,7 @@ async def test_erasing_covers_the_work_of_an_attempt_that_was_never_committed(sy
     await until_off_disk(system, SECRET)
 
 
+@pytest.mark.part("programs")
 @pytest.mark.parametrize("how", ["erase", "forget"])
 @in_system
 async def test_erasing_covers_the_work_of_a_dead_worker_even_if_the_call_then_succeeded(system, how):
@@ -503,6 +509,7 @@ async def test_erasing_covers_the_work_of_a_dead_worker_even_if_the_call_then_su
         assert (b"another card" in await kept(system)) == (how == "erase")
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_erasing_covers_copies_that_have_expired(system):
     async with system.working(app):
@@ -515,6 +522,7 @@ async def test_erasing_covers_copies_that_have_expired(system):
     await until_off_disk(system, SECRET)
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_an_erasure_reads_no_more_after_many_earlier_ones(system):
     async with system.working(app):
@@ -542,6 +550,7 @@ async def test_an_erasure_reads_no_more_after_many_earlier_ones(system):
     assert (await kept(system), await failed(system)) == (b"", [])
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_trims_and_retention_leave_a_failure_and_a_later_erasure_takes_it(system):
     async with system.working(app):
@@ -590,6 +599,7 @@ async def values_after_expiry(system) -> int:
     return await values_after_retention(system)
 
 
+@pytest.mark.part("programs")
 @pytest.mark.parametrize("is_scheduled", [False, True])
 @in_system
 async def test_large_arguments_stay_for_as_long_as_the_failure(system, is_scheduled):
@@ -604,6 +614,7 @@ async def test_large_arguments_stay_for_as_long_as_the_failure(system, is_schedu
         assert await values_after_expiry(system) == 0
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_erasing_a_failed_call_frees_its_large_arguments(system):
     async with system.working(app):
@@ -630,6 +641,7 @@ async def test_a_call_whose_body_is_just_under_the_limit_is_continued(system, by
         assert await values_after_expiry(system) == 0
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_a_large_step_result_is_kept_and_erased(system):
     async with system.working(app):
@@ -643,6 +655,7 @@ async def test_a_large_step_result_is_kept_and_erased(system):
         assert LARGE[1000:1040] not in await kept(system)
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_a_large_result_stays_for_as_long_as_the_kept_journal_of_its_parent(system):
     world.broken = {"Shop"}
@@ -655,6 +668,7 @@ async def test_a_large_result_stays_for_as_long_as_the_kept_journal_of_its_paren
         assert await values_after_expiry(system) == 0
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_the_large_outcome_of_a_settled_chain_stays_for_a_parent_that_continues_later(system):
     async with system.working(app):
@@ -697,6 +711,7 @@ async def test_a_failed_parent_holds_the_outcomes_of_its_outstanding_children_an
         assert await kept_outcomes(system) == b""
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_an_expired_failure_holds_no_outcome(system):
     async with system.working(app):

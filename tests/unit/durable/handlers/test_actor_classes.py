@@ -74,6 +74,7 @@ def test_a_subclass_of_an_actor_class_is_not_itself_an_actor_class():
         interface_of(type("Child", (actor(m=lambda self: None),), {}))
 
 
+@pytest.mark.part("programs")
 def test_equal_arguments_have_equal_bytes_in_every_process():
     code = """if True:
         from trilogue.client.calls.interface import MethodInterface

@@ -45,6 +45,7 @@ async def test_an_empty_message_still_reaches_the_handler(system: System) -> Non
         assert await app.state(system.client, "s", after=await system.client.send("s", b"")) == {"body": b""}
 
 
+@pytest.mark.part("programs")
 @pytest.mark.parametrize(("attempts", "is_retried"), [(None, False), (1, False), (1, True)])
 @in_system
 async def test_a_session_continues_once_its_failed_message_is_erased(system: System, attempts, is_retried: bool) -> None:

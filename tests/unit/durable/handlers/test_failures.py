@@ -81,6 +81,7 @@ async def test_a_deploy_neither_repeats_steps_nor_delays_other_sessions(system: 
     assert sorted(Counter(charges).values()) == [1] * len(SESSIONS) * len(steps.split())
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_deploys_that_interrupt_a_long_step_do_not_count_as_worker_crashes(system: System) -> None:
     charges: list[str] = []
@@ -110,6 +111,7 @@ def test_an_invalid_retry_policy_is_refused(wrong: dict[str, Any]) -> None:
         app_of(note, **wrong)
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_handler_retries_continue_through_an_outage_and_a_worker_restart(system: System) -> None:
     def ask(event: Event, ctx: Context) -> None:
@@ -247,6 +249,7 @@ async def test_a_timed_out_attempt_reports_where_the_handler_was_waiting(system:
     assert letter.error.endswith("TimeoutError: the attempt took longer than 1 s")
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_a_message_that_kills_its_workers_parks_only_its_own_session(system: System) -> None:
     async def handle(event: Event, ctx: Context) -> None:
@@ -304,6 +307,7 @@ async def await_tasks(event: Event, ctx: Context) -> None:
         ctx.send("s", b"")
 
 
+@pytest.mark.part("programs")
 @pytest.mark.parametrize(
     ("function", "warning"),
     [

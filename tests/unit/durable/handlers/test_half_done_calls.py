@@ -280,6 +280,7 @@ def test_an_error_before_any_work_ends_the_call_at_once(system):
     assert not system.failures
 
 
+@pytest.mark.part("programs")
 @pytest.mark.bounds(stall_patience_ms=DEFAULT_LIMITS.stall_patience_ms)
 def test_a_waiting_client_gets_the_result_if_the_first_retry_succeeds(system):
     handle = system.client.actor(Order, "1").pay.start()
@@ -317,6 +318,7 @@ def test_a_call_that_has_got_past_its_error_is_not_stalled(system):
     assert not isinstance(raised.value, CallStalled)
 
 
+@pytest.mark.part("programs")
 def test_parents_go_on_waiting_and_their_client_learns_of_the_error(system):
     through = system.client.actor(Order, "top").through
     with pytest.raises(CallStalled, match=r"'Order/level 0'.*ConnectionError: mail is down"):
@@ -393,6 +395,7 @@ def test_a_compensation_that_a_crash_interrupts_still_ends_the_call(system):
     assert not system.failures
 
 
+@pytest.mark.part("programs")
 @pytest.mark.parametrize("how", [one.__name__ for one in PARKS])
 def test_any_other_error_parks_the_call(system, how):
     handle = system.client.actor(Order, "1").end.start(how)
@@ -413,6 +416,7 @@ def test_the_dead_letter_of_the_class_ends_the_call_and_answers_its_caller(syste
     assert [DeadLetter.from_bytes(one.body).attempts for one in system.client.history("letters")] == [2]
 
 
+@pytest.mark.part("programs")
 def test_an_on_error_method_does_not_hear_of_a_stall(system):
     order = system.client.actor(Order, "1")
     order.delegate()
@@ -420,6 +424,7 @@ def test_an_on_error_method_does_not_hear_of_a_stall(system):
     assert (order.last_heard(), parked(system)) == ("", ["Order/child"])
 
 
+@pytest.mark.part("programs")
 @pytest.mark.parametrize("form", ["start", "send"])
 def test_a_deploy_tries_a_parked_call_once_more_however_old_it_is(system, form):
     outages.add("bug")
@@ -486,6 +491,7 @@ def test_only_a_failed_call_with_work_is_reported_when_it_expires(system):
     assert failed_calls(system)[0]["dropped"] == 1
 
 
+@pytest.mark.part("programs")
 def test_a_tripwire_ends_a_call_unless_that_has_changes_and_other_work_than_its_models(system):
     agents = pytest.importorskip("agents")
     scripts = pytest.importorskip("agents.testing")

@@ -121,6 +121,7 @@ async def test_a_worker_loads_the_commit_of_a_session_only_if_an_earlier_worker_
     assert (calls, loaded) == ([("s1", 1), ("s2", 1)], ["s1"])
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_a_worker_catches_up_on_thousands_of_uncached_sessions_in_a_few_requests(system: System) -> None:
     sessions, reads, read = [f"s{k}" for k in range(2_000)], [], PartitionAccess.read
@@ -382,6 +383,7 @@ async def test_a_session_in_an_endless_send_loop_can_be_paused_and_resumed(syste
         await app.state(system.client, "s", after=head + 3)
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_a_slow_session_delays_worker_shutdown_but_not_other_sessions(system: System) -> None:
     async def slow(event: Event, ctx: Context) -> None:

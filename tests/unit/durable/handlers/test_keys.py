@@ -144,6 +144,7 @@ def till(system, name="1"):
     return system.client.actor(Till, name)
 
 
+@pytest.mark.part("programs")
 @at_every_crash_point
 def test_each_step_has_one_key_however_it_is_passed(system):
     seen.clear()

@@ -59,6 +59,7 @@ def test_threads_share_a_limit_whose_rate_does_not_delay_a_test():
         plain(0)
 
 
+@pytest.mark.part("programs")
 def test_waiting_threads_block_no_other_step_and_end_with_their_call():
     app, may_end, entered, cancelled = App("job"), threading.Event(), [], []
     limit = app.limit("service", concurrency=1)

@@ -376,6 +376,7 @@ def test_a_step_that_changes_the_state_fails_the_call(system, change, is_paralle
     refused(system, body, "has changed the state")
 
 
+@pytest.mark.part("programs")
 def test_a_step_may_read_the_state_while_another_task_changes_it(system):
     async def body(order, ctx):
         began, changed = asyncio.Event(), asyncio.Event()

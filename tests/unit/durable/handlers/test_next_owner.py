@@ -140,6 +140,7 @@ class Killed(BaseException):
     pass
 
 
+@pytest.mark.part("programs")
 @pytest.mark.parametrize("command", ["forget", "delete"])
 @in_system
 async def test_a_removal_that_is_killed_at_any_request_leaves_nothing_behind_a_deleted_session(system, command):

@@ -74,6 +74,7 @@ def faked():
         yield system
 
 
+@pytest.mark.part("programs")
 @at_every_crash_point
 def test_a_replaced_resource_is_never_set_up_not_even_after_a_crash_or_in_a_rebuild(faked):
     assert faked.client.actor(Scorer, "s").score() == "fake pool"

@@ -57,6 +57,7 @@ def test_advancing_the_clock_triggers_the_timeouts_and_retries_of_a_started_call
         handle.result()
 
 
+@pytest.mark.part("programs")
 def test_a_transfer_is_applied_once_at_every_crash_point(system):
     crashed = set()
 

@@ -26,6 +26,7 @@ def begin_outage(monkeypatch):
     monkeypatch.setattr(PartitionAccess, "newest", unavailable)
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_a_worker_that_starts_during_an_outage_works_afterwards(system: System, caplog) -> None:
     ack = await system.client.send("s", b"")

@@ -115,6 +115,7 @@ def test_replacing_a_schedule_on_a_past_anchor_keeps_its_times(system):
     assert notes(system) == ["old", "new"]
 
 
+@pytest.mark.part("programs")
 def test_setting_a_schedule_does_not_measure_the_others_again(system, monkeypatch):
     measured = []
 

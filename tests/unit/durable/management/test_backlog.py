@@ -68,6 +68,7 @@ CAUSES = {
 }
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_each_kind_of_due_work_counts_from_its_due_time_until_a_worker_begins_it(system):
     async with system.working(app):
@@ -104,6 +105,7 @@ async def test_a_signal_and_a_stop_count_from_the_first_ones_arrival(system):
     assert (found["messages"], found["oldest"], found["oldest_s"]) == (2, "Order/1", pytest.approx(6, abs=1))
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_a_stuck_worker_is_noticed_beside_one_that_works(system, patches):
     progress, alarmed = partition_progress.PartitionProgress, []
@@ -126,6 +128,7 @@ async def test_a_stuck_worker_is_noticed_beside_one_that_works(system, patches):
     assert found["oldest_s"] == pytest.approx(15, abs=1)
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_a_healthy_group_has_no_old_backlog_and_its_alarms_are_not_read(system, patches):
     read, original = [], PartitionAccess.read
@@ -151,6 +154,7 @@ async def test_a_healthy_group_has_no_old_backlog_and_its_alarms_are_not_read(sy
     assert not [span for span in read if "/alarms/" in span.session and "/alarms/g/0~" not in span.session]
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_a_checkpoint_of_an_earlier_release_and_a_bounded_status_show_overdue_work(system, patches):
     patches.setattr(partition_progress, "pack", lambda checkpoint: pack(checkpoint[:8]))
@@ -166,6 +170,7 @@ async def test_a_checkpoint_of_an_earlier_release_and_a_bounded_status_show_over
     assert (bounded["timers"], bounded["oldest"], bounded["exact"]) == (20, "Order/late 0", False)
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_an_older_backlog_behind_a_paused_or_retrying_call_hides_no_delay(system):
     async with system.working(app):
@@ -182,6 +187,7 @@ async def test_an_older_backlog_behind_a_paused_or_retrying_call_hides_no_delay(
     assert found["delayed"] == {"session": "Order/retrying", "for_s": pytest.approx(10, abs=1)}
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_more_obsolete_alarms_than_a_status_reads_do_not_hide_that_the_workers_are_late(system):
     async with system.working(app):
@@ -235,6 +241,7 @@ async def test_a_handlers_messages_count_with_their_ages_whatever_they_wait_for(
         assert not found["hung"]
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_a_long_call_is_behind_but_delayed_only_since_its_last_step(system):
     async with system.working(app):

@@ -248,6 +248,7 @@ def test_a_waiting_parent_gets_the_result_of_its_resumed_child(system, days, is_
     assert (handle.result(), effects) == ([], SHIPPED)
 
 
+@pytest.mark.part("programs")
 @pytest.mark.parametrize("is_resumed_first", [False, True])
 def test_a_parents_signal_reaches_its_child_whenever_that_is_resumed(system, is_resumed_first):
     async def scenario(ctx):
@@ -279,6 +280,7 @@ def test_a_seq_in_a_field_leads_to_the_resumed_child(system):
     assert effects == ["hold a", "label a", "release a"]
 
 
+@pytest.mark.part("programs")
 def test_a_method_that_has_failed_with_the_error_of_a_stored_seq_gets_the_new_result(system):
     async def scenario(child):
         await child.signal("go", "kept")
@@ -310,6 +312,7 @@ def test_a_continued_child_with_a_journal_does_not_time_out(system):
     assert (handle.result(), effects) == ([], SHIPPED)
 
 
+@pytest.mark.part("programs")
 @pytest.mark.parametrize("is_child_resumed", [False, True])
 def test_a_resumed_parent_continues_its_skipped_child(system, is_child_resumed):
     async def scenario(ctx):

@@ -102,6 +102,7 @@ def test_the_calls_that_it_reports_are_those_that_park(edit, amounts):
         assert parked_after_deploy(system, new) == sessions_in(report)
 
 
+@pytest.mark.part("programs")
 def test_it_runs_no_step_and_writes_nothing():
     app, order = shop()
     with TestSystem(app, replays=False) as system:
@@ -140,6 +141,7 @@ def test_an_accepted_reason_lets_all_its_calls_go_on(is_deployed):
     )
 
 
+@pytest.mark.part("programs")
 def test_accepting_one_reason_leaves_the_others():
     (old, order), (new, _) = shop(), shop(fee=1, tip=1)
     with TestSystem(old, replays=False) as system:
@@ -166,6 +168,7 @@ def test_a_choice_before_the_deploy_suits_the_old_code_too_and_accepts_no_later_
         assert parked_after_deploy(system, later) == sessions_in(report)
 
 
+@pytest.mark.part("programs")
 def test_an_added_step_runs_once_it_is_accepted_and_deployed():
     (old, order), (new, _) = shop(charges=False), shop()
     with TestSystem(old, replays=False) as system:

@@ -152,6 +152,7 @@ async def newest_commit(system):
     return await access.newest_commit(names, "Order/1")
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_a_failing_step_is_shown_everywhere_and_is_not_hung(system, caplog, capsys):
     async with system.working(app):
@@ -209,6 +210,7 @@ async def test_retry_ends_the_delay_and_repeats_nothing_else(system, kind):
     assert runs == {"method": 1, "pay": 1, "pack": 1, "book": 4}
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_a_signal_neither_ends_the_delay_nor_hides_the_step(system):
     async with system.working(app):
@@ -238,6 +240,7 @@ async def test_many_failing_steps_are_counted_and_all_retried(system, caplog):
     assert caplog.text.count("has failed in attempt") == 20
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_a_nested_step_is_retried_without_its_outer_step(system):
     async with system.working(app):
@@ -250,6 +253,7 @@ async def test_a_nested_step_is_retried_without_its_outer_step(system):
     assert runs == {"outer": 1, "inner": 2}
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_a_step_that_keeps_timing_out_is_failing_during_its_runs(system):
     async with system.working(app):
@@ -261,6 +265,7 @@ async def test_a_step_that_keeps_timing_out_is_failing_during_its_runs(system):
             await asyncio.sleep(7)
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_a_run_that_never_ends_is_hung_although_an_earlier_one_has_failed(system):
     async with system.working(app):
@@ -271,6 +276,7 @@ async def test_a_run_that_never_ends_is_hung_although_an_earlier_one_has_failed(
         assert (await statuses(system), len(found["hung"]), found.get("failing")) == (["hung"], 1, None)
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_a_step_that_has_failed_for_good_is_no_longer_listed(system):
     async with system.working(app):
@@ -309,6 +315,7 @@ async def test_rapid_retries_write_few_commits_and_log_lines(system, caplog):
     assert caplog.text.count("has failed in attempt") <= 15
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_a_step_that_recovers_at_once_costs_no_commit(system):
     async with system.working(app):
@@ -321,6 +328,7 @@ async def test_a_step_that_recovers_at_once_costs_no_commit(system):
     assert (runs["book"], number) == (2, 3)  # The claim, the step's result, and the call's end.
 
 
+@pytest.mark.part("programs")
 @pytest.mark.parametrize("is_killed", [True, False], ids=["killed", "deployed"])
 @in_system
 async def test_the_next_worker_runs_the_step_at_once_and_reports_it_anew(system, is_killed):
@@ -338,6 +346,7 @@ async def test_the_next_worker_runs_the_step_at_once_and_reports_it_anew(system,
         assert ([one["attempts"] for one in await failing_steps(system)], runs["book"]) == ([1], 3)
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_calls_do_not_time_out_on_or_behind_a_failing_step(system):
     async with system.working(app):

@@ -45,6 +45,7 @@ async def hung(system):
     return (await group_status.status(system.client, "g"))["hung"]
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_calls_that_run_for_ten_seconds_are_hung_until_their_worker_is_gone(system):
     app, order = shop()
@@ -65,6 +66,7 @@ async def test_calls_that_run_for_ten_seconds_are_hung_until_their_worker_is_gon
         assert await hung(system) == []
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_a_timer_a_retry_and_the_caller_of_a_hung_actor_are_hung_too(system):
     app, order = shop()
@@ -98,6 +100,7 @@ async def park(system, broken, sessions):
     await asyncio.sleep(3)
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_a_bounded_status_has_the_oldest_and_the_newest_and_counts_the_rest(system):
     broken = set()
@@ -115,6 +118,7 @@ async def test_a_bounded_status_has_the_oldest_and_the_newest_and_counts_the_res
             await group_status.status(system.client, "g", parked_max=0)
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_sessions_that_were_parked_after_the_last_checkpoint_are_counted_once(system):
     broken, recent = set(), [f"recent{k}" for k in range(20)]
@@ -151,6 +155,7 @@ async def test_resumed_sessions_do_not_crowd_out_parked_ones(system):
         assert await parked(8) == (broken, False)
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_a_bounded_status_reads_only_a_part_of_a_large_backlog(system):
     async with system.working(failing(set())):

@@ -43,6 +43,7 @@ def app_of(function: Any = note, name: str = "g", **options: Any) -> App:
 # ---------------------------------------------------------------------- forgetting
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_a_forgotten_session_starts_with_an_empty_state_in_every_group(system: System) -> None:
     """What its handlers send before and after the forgetting is stored exactly once."""
@@ -83,6 +84,7 @@ def stored(root: Path, text: bytes) -> bool:
     return any(text in path.read_bytes() for path in root.rglob("*") if path.is_file())
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_forgetting_removes_bodies_states_and_errors_from_the_files_of_the_stores(
     system: System, root: Path, erasing_every_second: None
@@ -110,6 +112,7 @@ async def test_forgetting_removes_bodies_states_and_errors_from_the_files_of_the
     assert (await app.state(system.client, "s2"))["last"] == b"STAYS"
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_forgetting_removes_a_members_former_rooms_from_the_files_of_the_stores(
     system: System, root: Path, erasing_every_second: None
@@ -150,6 +153,7 @@ async def test_forgetting_cancels_a_running_call_and_skips_the_waiting_messages(
     assert await system.bodies("out") == []
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_forgetting_a_busy_session_keeps_exactly_the_messages_that_came_later(system: System) -> None:
     app, numbers = app_of(), itertools.count(1)
@@ -277,6 +281,7 @@ async def test_the_ids_method_lists_exactly_the_sessions_of_the_given_handler(sy
         app.ids(system.client, "other")
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_a_table_has_a_typed_column_for_each_field(system: System) -> None:
     app = app_of(order, state=Order)
@@ -317,6 +322,7 @@ def count_twice(event: Event, ctx: Context) -> None:
     ctx.state["count"] = ctx.state.get("count", 0) + 2
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_a_rebuild_replays_messages_and_fired_timers(system: System) -> None:
     """It repeats no send, and pending timers still fire."""
@@ -357,6 +363,7 @@ async def test_a_rebuild_loses_no_message_while_a_worker_is_handling_the_session
     assert state["count"] == 2 * len(state["seen"]) == 2 * len(await system.bodies("s"))
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_a_rebuild_uses_stored_step_results_and_never_runs_a_step(system: System) -> None:
     charges: list[int] = []
@@ -472,6 +479,7 @@ def bank(fee: int) -> tuple[App, Any]:
     return app, Account
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_forgetting_an_actor_deletes_its_results(system: System, root: Path, erasing_every_second: None) -> None:
     """Callers that are still waiting get `NoResult`."""

@@ -44,6 +44,7 @@ def handles(system):
     return handles
 
 
+@pytest.mark.part("programs")
 def test_resuming_each_failure_reads_each_note_a_few_times(handles, monkeypatch) -> None:
     add, read = ActorFailures.add_published, []
 

@@ -61,6 +61,7 @@ async def test_removing_a_group_deletes_its_archived_results(system: System) -> 
     assert await archived(system) == 0
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_a_starting_worker_deletes_the_results_that_an_earlier_removal_left(system: System) -> None:
     await call_old_app(system)
@@ -70,6 +71,7 @@ async def test_a_starting_worker_deletes_the_results_that_an_earlier_removal_lef
     assert await archived(system) == 0
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_a_worker_that_starts_slowly_keeps_the_results_of_a_faster_one(system: System) -> None:
     await call_old_app(system)

@@ -180,6 +180,7 @@ def test_a_call_that_fails_again_is_listed_under_its_new_seq_and_still_has_its_f
     assert {key for key, *_ in world.seen} == {"resumed/Order/1/1"}
 
 
+@pytest.mark.part("programs")
 def test_a_failure_whose_continuation_was_cancelled_can_be_resumed_again(system):
     system.start(app)
     handle = fail(system)
@@ -222,6 +223,7 @@ def test_a_resumed_call_keeps_the_signals_that_it_had_received_and_those_that_it
     assert handle.resume().result() == ["yes", "no"]
 
 
+@pytest.mark.part("programs")
 def test_a_long_journal_is_kept_whole(system):
     system.start(app)
     handle = system.client.actor(Order, "1").many_steps.start(400)
@@ -354,6 +356,7 @@ def test_a_flood_of_refusals_is_kept_in_part_and_hides_no_other_failure(system):
     assert len(failed(system, error_type="TerminalError")) == 5
 
 
+@pytest.mark.part("programs")
 @at_every_crash_point
 def test_a_failure_and_its_resumption_count_once_through_every_crash(system):
     vars(world).update(vars(World()))

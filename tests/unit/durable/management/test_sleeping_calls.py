@@ -108,6 +108,7 @@ async def assert_stopped(handle):
 # ---------------------------------------------------------------------- status and timeline
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_neither_a_suspended_call_nor_the_work_behind_it_is_a_backlog(system):
     shop = Shop()
@@ -147,6 +148,7 @@ async def test_callers_of_a_sleeping_call_are_hung_only_by_their_own_work(system
         assert (hung["session"], hung["for_s"]) == ("Order/1", pytest.approx(15, abs=2))
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_a_child_that_works_or_is_paused_leaves_its_caller_hung(system):
     async def script(ctx):
@@ -183,6 +185,7 @@ async def test_a_wait_in_memory_hides_no_step_beside_it(system):
 # ---------------------------------------------------------------------- commands
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_a_paused_call_keeps_its_signal_its_stop_and_its_due_time(system):
     shop = Shop()
@@ -203,6 +206,7 @@ async def test_a_paused_call_keeps_its_signal_its_stop_and_its_due_time(system):
         assert sorted(shop.steps) == ["release", "reserve", "reserve", "wake", "wake"]
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_a_retry_does_not_repeat_a_sleep(system):
     shop = Shop()
@@ -236,6 +240,7 @@ async def test_a_skip_ends_one_suspended_call_without_its_compensation(system, i
         assert (await entry(system))["status"] == "skipped"
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_an_operator_stops_the_current_call_which_is_then_shown_as_stopped(system):
     shop = Shop()
@@ -252,6 +257,7 @@ async def test_an_operator_stops_the_current_call_which_is_then_shown_as_stopped
         assert [await order(system, what) for what in ("retry", "skip")] == [False, False]
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_an_operator_stops_a_plain_handler_but_no_timer(system):
     app, ends = App("g"), []
@@ -279,6 +285,7 @@ async def test_an_operator_stops_a_plain_handler_but_no_timer(system):
         assert ends == [1]
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_a_suspended_call_is_forgotten_only_once_it_is_stopped(system):
     shop = Shop()
@@ -327,6 +334,7 @@ async def test_a_refused_forget_keeps_the_suspended_call_and_those_behind_it(sys
         assert await shop.order(system).note("new") == ["yes", "behind", "new"]
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_a_rebuild_passes_a_stopped_call_and_leaves_a_suspended_one_waiting(system):
     shop, fixed = Shop(), Shop()
@@ -347,6 +355,7 @@ async def test_a_rebuild_passes_a_stopped_call_and_leaves_a_suspended_one_waitin
         assert (shop.steps, fixed.steps) == (["reserve", "release", "reserve"], [])
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_a_removed_group_begins_its_suspended_call_again_without_its_signals(system):
     shop = Shop(begin="first")
@@ -409,6 +418,7 @@ async def without_the_wait(ctx):
     return "yes"
 
 
+@pytest.mark.part("programs")
 @pytest.mark.parametrize(
     ("script", "signal"),
     [
@@ -437,6 +447,7 @@ async def test_a_suspended_call_whose_waits_have_changed_is_parked_and_goes_on_a
             assert (await going_on, await handle.result()) == (True, "yes")
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_sleeps_signals_and_stops_survive_a_division(system):
     shop = Shop()
@@ -455,6 +466,7 @@ async def test_sleeps_signals_and_stops_survive_a_division(system):
         assert sorted(shop.steps) == ["release"] + ["reserve"] * 7 + ["wake"] * 6
 
 
+@pytest.mark.part("programs")
 @pytest.mark.parametrize("padding", [0, 100_000], ids=["in the commit", "in a log"])
 @in_system
 async def test_sleeping_calls_and_their_callers_outlast_their_messages_and_their_worker(system, padding):

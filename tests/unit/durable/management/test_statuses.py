@@ -7,6 +7,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from urllib.parse import urlencode
 
+import pytest
+
 from asgi import AsgiRequest
 from in_process_system import in_system
 from trilogue import gateway as gateway_package
@@ -95,6 +97,7 @@ async def console_views(system):
         await gateway.close()
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_all_views_agree_on_each_status(system):
     attempted.clear()

@@ -82,6 +82,7 @@ async def entry(system, session):
 # ---------------------------------------------------------------------- the list
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_calls_are_listed_by_class_status_and_wait(system):
     async with system.working(app):
@@ -128,6 +129,7 @@ def test_a_wrong_filter_is_refused_before_anything_is_read(wrong):
         app.calls(None, **wrong)
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_a_scheduled_call_is_listed_once_it_has_begun(system):
     async with system.working(app):
@@ -136,6 +138,7 @@ async def test_a_scheduled_call_is_listed_once_it_has_begun(system):
         assert [(one.seq, one.method, one.status) for one in await app.calls(system.client)] == [(None, "work", "running")]
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_without_a_worker_the_list_follows_new_calls_signals_cancellations_and_trims(system):
     async with system.working(app):
@@ -183,6 +186,7 @@ async def test_actors_that_have_a_schedule_or_once_waited_cost_nothing(system):
     assert await commits_read_by(ids(system)) == (KEYS, len(KEYS))
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_calls_that_an_earlier_release_has_suspended_are_listed_and_soon_without_a_scan(system):
     async with system.working(app):
@@ -221,6 +225,7 @@ async def test_a_job_is_hung_only_once_its_progress_has_ended(system, plans):
         assert ((await entry(system, "Job/job"))["status"], found["behind"]["messages"]) == ("hung", 2)
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_a_timeline_counts_ended_and_omitted_calls_and_shows_the_first_open_ones(system):
     async with system.working(app):
@@ -232,6 +237,7 @@ async def test_a_timeline_counts_ended_and_omitted_calls_and_shows_the_first_ope
         assert commits < 100
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_a_job_sleeps_only_if_the_last_of_its_many_actors_does(system):
     async with system.working(app):

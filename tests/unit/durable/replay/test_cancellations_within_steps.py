@@ -234,6 +234,7 @@ def test_the_step_is_retried(job, mishap):
     assert ran == ["run"] * 3
 
 
+@pytest.mark.part("programs")
 @pytest.mark.parametrize("mishap", ["group", "watchdog"])
 def test_the_timeout_of_the_step_still_expires_in_each_run(job, mishap):
     with pytest.raises(TimeoutError, match="took longer than"):
@@ -269,6 +270,7 @@ def test_a_step_that_a_timeout_around_it_has_cancelled_is_not_retried(job, how):
     assert ran == ["run"]
 
 
+@pytest.mark.part("programs")
 def test_a_stopped_step_is_not_retried_even_if_it_withdraws_the_cancellation(job):
     with pytest.raises(CallFailed, match="was stopped"):
         stopped(job.hurry.start("stop")).result()

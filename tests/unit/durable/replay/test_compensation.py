@@ -379,6 +379,7 @@ def test_a_compensation_that_fails_is_retried(system, call):
     assert [one.replace("reserve", "release") for one in ran if "reserve" in one] == sorted(ran[len(ran) // 2 :], reverse=True)
 
 
+@pytest.mark.part("programs")
 def test_a_compensation_that_keeps_failing_parks_the_call_until_it_works(system):
     failures.extend(ConnectionError("down") for _ in range(1000))
     handle = stop_while_waiting(system, "book_one")
@@ -488,6 +489,7 @@ def test_a_shielded_task_finishes_its_steps_before_the_compensation(system):
     assert (ending(system, stop_in_step(system, "transfer")), ran) == ("CallCancelled", ["debit", "credit", "release"])
 
 
+@pytest.mark.part("programs")
 @pytest.mark.bounds(idle_branches_ms=10**9)
 def test_a_task_that_is_blocked_on_a_queue_parks_the_call_at_once(system):
     check_parked(system, stop_in_step(system, "stream"), "produce neither ends")

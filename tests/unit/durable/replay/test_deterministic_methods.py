@@ -140,6 +140,7 @@ def finish(system, app, handle):
     return handle.result()
 
 
+@pytest.mark.sampled("programs", every=6)
 @pytest.mark.parametrize("kind", ["tables", "collections", "large_arguments", "small_arguments", "clients", "pool"])
 def test_a_deterministic_method_is_not_parked(kind):
     with TestSystem(app) as system:

@@ -114,6 +114,7 @@ def test_the_delay_passes_at_every_crash_point_and_in_every_order(trilogue_syste
     assert handle.done()
 
 
+@pytest.mark.part("programs")
 def test_a_failing_step_that_keeps_the_system_from_settling_is_named():
     runs = []
 

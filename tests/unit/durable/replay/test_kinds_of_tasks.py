@@ -113,6 +113,7 @@ def test_a_timeout_in_a_new_context_recurs_after_a_crash_in_the_next_steps(place
     assert log == ["slow", "other", "last", "last"]
 
 
+@pytest.mark.part("programs")
 def test_a_cancellation_that_does_not_recur_in_an_unfollowed_task_is_an_error():
     log = []
 

@@ -127,6 +127,7 @@ def test_no_choice_accepts_a_rename_and_a_rollback_continues_the_call(waiting, e
     assert [one.value for one in handle.events()] == [10]
 
 
+@pytest.mark.part("programs")
 def test_a_choice_that_is_still_open_when_a_rename_arrives_is_withdrawn(waiting):
     system, handle = waiting
     changed, _ = shop(("pay, 10", "pay, 12"))
@@ -178,6 +179,7 @@ def test_a_removed_step_and_one_that_is_added_elsewhere_are_no_rename(waiting):
     assert (handle.result(), effects) == (None, ["note", "ship"])
 
 
+@pytest.mark.part("programs")
 def test_an_id_accepts_neither_another_argument_nor_another_addition(waiting):
     system, handle = waiting
     accepted = [('"sk-1"', '"sk-2"'), ADDITIONS[1]]
@@ -200,6 +202,7 @@ def test_a_look_ahead_ends_although_the_method_does_not(waiting, added):
     assert ("would run step 'note'" in deploy(system, handle, shop(edit)[0]), effects) == (True, [])
 
 
+@pytest.mark.part("programs")
 def test_a_look_ahead_emits_nothing_and_stops_no_child():
     def version(*, races):
         app = App("shop")

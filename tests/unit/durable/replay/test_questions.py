@@ -114,6 +114,7 @@ def test_each_call_has_its_own_questions(system, plan):
     assert [handle.result() for handle in handles] == [["1"], ["2"]]
 
 
+@pytest.mark.part("programs")
 def test_a_call_remembers_all_its_answered_questions(system, plan):
     system.replays = False
     names = [f"instalment {number}" for number in range(150)]  # The journal moves to a log.

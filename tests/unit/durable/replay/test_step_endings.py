@@ -292,6 +292,7 @@ def test_a_resumed_call_does_not_repeat_a_step_that_was_running_when_it_failed(j
     assert ran == ["begin", "end"]
 
 
+@pytest.mark.part("programs")
 def test_a_call_that_fails_cancels_its_running_step_after_its_timeout(job):
     with pytest.raises(ConnectionError):
         job.fail_once("async")
@@ -328,6 +329,7 @@ def test_a_step_s_own_retry_takes_the_late_result_of_its_thread(job):
     assert ran == ["begin", "end"]
 
 
+@pytest.mark.part("programs")
 @pytest.mark.usefixtures("threads_end_when_awaited")
 def test_so_does_the_retry_of_a_timer_whose_attempt_has_timed_out(system):
     system.client.send("timed/a", b"")
@@ -358,6 +360,7 @@ def test_a_step_waits_for_a_thread_that_it_has_left_in_this_worker_and_says_why(
     assert ran == ["begin", "end"] * 2
 
 
+@pytest.mark.part("programs")
 @pytest.mark.bounds(step_clean_up_ms=300)
 def test_a_step_that_ignores_its_cancellation_gets_another(job):
     with pytest.raises(ConnectionError):
@@ -377,6 +380,7 @@ def test_a_step_that_waits_for_its_own_retry_does_not_run_again(system, job):
     assert ran == ["try"]
 
 
+@pytest.mark.part("programs")
 def test_a_step_that_waits_for_a_thread_never_begins(job):
     with pytest.raises(ConnectionError):
         job.crowd()
@@ -418,6 +422,7 @@ def test_the_delay_before_a_steps_retry_takes_no_real_time():
         assert handle.done()
 
 
+@pytest.mark.part("programs")
 def test_the_timeout_of_a_class_cancels_the_step_that_an_awaited_call_has_left_running(system):
     handle = system.client.actor(TimedJob, "a").leave.start()
     assert has_begun.wait(DEADLINE_S)

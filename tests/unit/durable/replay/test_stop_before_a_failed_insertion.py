@@ -10,6 +10,7 @@ from trilogue import App, Context
 pytestmark = pytest.mark.real_clock
 
 
+@pytest.mark.part("programs")
 @pytest.mark.filterwarnings("ignore::RuntimeWarning")
 def test_a_stop_ends_a_call_that_is_parked_by_a_child_which_a_deploy_has_inserted(trilogue_system):
     system, app, numbers = trilogue_system, App("texts"), [1, 2]

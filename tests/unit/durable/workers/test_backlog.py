@@ -63,6 +63,7 @@ async def flood(system: System, count: int) -> None:
     await asyncio.gather(*(system.client.post(f"s{k}", b"") for k in range(count)))
 
 
+@pytest.mark.part("programs")
 @pytest.mark.parametrize("memory_bytes", [128 * MIB, 64 * KIB], ids=["in memory", "beyond memory"])
 @in_system
 async def test_a_message_overtakes_the_backlog_of_another_client(system: System, memory_bytes: int) -> None:
@@ -89,6 +90,7 @@ async def test_an_awaited_call_overtakes_the_one_way_calls_of_its_own_client(sys
     assert ran.index("light") < 1_000
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_an_actor_that_fans_out_takes_turns_with_another_of_its_class(system: System) -> None:
     ran: list[str] = []
@@ -126,6 +128,7 @@ async def test_a_commit_does_not_wait_for_all_the_sends_of_a_fan_out(system: Sys
     assert [session for session in posted if session.startswith("out-")] == [f"out-{k}" for k in range(1, 2_000)]
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_a_call_of_a_capped_class_does_not_wait_for_all_the_permits_of_a_flood(system: System) -> None:
     ran: list[str] = []
@@ -138,6 +141,7 @@ async def test_a_call_of_a_capped_class_does_not_wait_for_all_the_permits_of_a_f
     assert ran.index("light") < 50
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_a_new_message_overtakes_what_was_sent_while_no_worker_ran(system: System) -> None:
     ran: list[Any] = []
@@ -163,6 +167,7 @@ async def test_an_old_backlog_advances_beside_a_flood_that_never_ends(system: Sy
         assert {(f"s{k}", 1) for k in range(200)} <= {*ran}
 
 
+@pytest.mark.part("programs")
 @pytest.mark.parametrize("begin", ["first", "now"])
 @in_system
 async def test_the_next_worker_handles_what_a_killed_one_had_queued_or_left_unread(system: System, begin: str) -> None:
@@ -182,6 +187,7 @@ async def test_the_next_worker_handles_what_a_killed_one_had_queued_or_left_unre
     assert (("s-before", 1) in ran) == (begin == "first")
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_a_timer_fires_during_a_backlog(system: System) -> None:
     ran: list[Any] = []

@@ -45,6 +45,7 @@ async def handled(system, app, seen):
     return sorted(seen)
 
 
+@pytest.mark.part("programs")
 @pytest.mark.parametrize("divides", [False, True])
 @in_system
 async def test_an_app_begins_exactly_at_its_time(system, divides):
@@ -59,6 +60,7 @@ async def test_an_app_begins_exactly_at_its_time(system, divides):
         assert await handled(system, *consumer(f"g{number}", time)) == wanted
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_a_later_start_continues_and_says_how_to_go_back(system):
     times = sorted(map(time_of, await fill(system)))

@@ -71,6 +71,7 @@ async def test_which_waits_time_out(system, case):
     assert outcomes == ["CallTimeout"] * timeouts + ["done"] * (len(ids) - timeouts)
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_a_deadlock_in_a_capped_class_ends_after_a_minute(system):
     async with system.working(app):
@@ -159,6 +160,7 @@ class Busy:
 small_bounds = pytest.mark.bounds(sleep_depth_calls_max=3, sleep_first_calls_max=2, sleep_journal_bytes_max=50_000)
 
 
+@pytest.mark.part("programs")
 @small_bounds
 @in_system
 async def test_a_queue_times_out_only_behind_a_stuck_actor(system):

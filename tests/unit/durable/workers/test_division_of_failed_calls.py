@@ -62,6 +62,7 @@ async def test_failures_from_before_during_and_after_are_listed_once_and_resume_
     assert len(charges) == sum(done) + len(IDS)
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_calls_that_are_resumed_during_a_division_run_once(system):
     app, order, charges, fixed = shop()
@@ -79,6 +80,7 @@ async def test_calls_that_are_resumed_during_a_division_run_once(system):
     assert (len(charges), charges.total()) == (sum(done), sum(done))
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_each_copy_of_a_list_evicts_the_failures_of_its_own_partition(system):
     app, order, _, _ = shop()

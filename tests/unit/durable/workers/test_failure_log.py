@@ -23,6 +23,7 @@ class Order:
         raise KeyError("trackng")
 
 
+@pytest.mark.part("programs")
 def test_further_failures_get_one_short_line_each(system, caplog):
     system.start(app)
     for number in range(22):

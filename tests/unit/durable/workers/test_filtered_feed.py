@@ -121,6 +121,7 @@ async def test_a_worker_gets_the_alarms_of_its_handlers_whichever_group_its_slot
     assert sorted(fired) == sorted(ORDERS * 2)
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_timers_and_messages_survive_a_takeover_behind_skipped_runs(system: System, fed) -> None:
     async with system.working(app_with_timers(fired := [], delay_s=3)):
@@ -135,6 +136,7 @@ async def test_timers_and_messages_survive_a_takeover_behind_skipped_runs(system
     assert [session for session in fed if session.startswith("chat/")] == []
 
 
+@pytest.mark.part("programs")
 @pytest.mark.parametrize("then", ["nothing", "takeover", "restart"])
 @in_system
 async def test_retention_passes_an_idle_worker_beside_unwanted_messages_and_parks_nothing(system: System, then: str) -> None:

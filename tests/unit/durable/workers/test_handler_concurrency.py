@@ -15,6 +15,7 @@ from trilogue.client import UsageError
 from trilogue.testing import TestSystem
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_the_cap_holds_across_workers_and_leaves_other_handlers_alone(system):
     app, running, most, done = App("g"), {"a": 0, "b": 0}, {"a": 0, "b": 0}, []

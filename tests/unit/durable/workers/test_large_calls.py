@@ -267,6 +267,7 @@ def test_values_above_the_limit_are_refused_with_their_size(system):
     assert_all_refused(system, r"would take 67,174,4\d\d bytes .* the limit is 64 MiB", VALUE_BYTES_MAX)
 
 
+@pytest.mark.part("programs")
 @at_every_crash_point
 def test_large_calls_count_once(system):
     assert source(system).ask("echo", LARGE)

@@ -50,6 +50,7 @@ def test_a_value_above_the_limit_fails_clearly(method):
         assert call(900_000) == 900_000
 
 
+@pytest.mark.part("programs")
 def test_a_large_default_and_a_large_result_are_equal_in_all_attempts(caplog):
     seen.clear()
     with TestSystem(app) as system:

@@ -51,6 +51,7 @@ async def test_the_cap_counts_a_call_that_waits_for_a_limit_unless_its_class_len
     assert "lend_permits" not in caplog.text
 
 
+@pytest.mark.part("programs")
 @pytest.mark.parametrize("lend_permits", [None, False])
 @in_system
 async def test_a_permit_that_is_kept_from_others_for_long_gives_a_warning_unless_the_class_says_so(
@@ -157,6 +158,7 @@ async def test_the_holder_of_a_limit_leaves_its_permit_to_an_actor_of_its_own_cl
     assert ended
 
 
+@pytest.mark.part("programs")
 @fails_without(Lending, "lend", "one.call.is_held and", "False and")
 @in_system
 async def test_a_job_can_be_stopped_while_its_calls_wait_with_all_the_permits_of_its_class(system):

@@ -94,6 +94,7 @@ def permits(monkeypatch):
     return found
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_workers_and_classes_share_the_rate_and_the_concurrency_although_requests_are_delayed(system):
     service, dice = Service(rate=30, concurrency=4), random.Random(1)
@@ -106,6 +107,7 @@ async def test_workers_and_classes_share_the_rate_and_the_concurrency_although_r
     assert 2 <= service.peak <= 4
 
 
+@pytest.mark.part("programs")
 @pytest.mark.parametrize("delayed", [range(20), range(40), range(100, 500)], ids=str)
 @in_system
 async def test_bursts_that_are_delayed_as_a_whole_are_not_taken_for_a_slow_service(system, delayed):
@@ -130,6 +132,7 @@ async def test_the_delay_of_a_starved_worker_is_not_taken_for_a_slow_service(sys
     assert service.most_within(1) == 20
 
 
+@pytest.mark.part("programs")
 @pytest.mark.parametrize("seconds", [0.01, 0.4, 3])
 @in_system
 async def test_a_service_gets_its_rate_however_slow_it_is(system, seconds):
@@ -140,6 +143,7 @@ async def test_a_service_gets_its_rate_however_slow_it_is(system, seconds):
     assert service.times_s[-1] - service.times_s[-51] < 10 / 0.9
 
 
+@pytest.mark.part("programs")
 @pytest.mark.bounds(party_sessions_max=3)
 @in_system
 async def test_calls_do_not_begin_while_many_of_their_kind_wait_for_a_limit_but_begin_once_those_run(system):
@@ -157,6 +161,7 @@ async def test_calls_do_not_begin_while_many_of_their_kind_wait_for_a_limit_but_
         await asyncio.gather(*(call.result() for call in calls))
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_a_flood_delays_no_other_actor_or_caller_and_starves_no_costly_use(system):
     service = Service(rate=4)
@@ -302,6 +307,7 @@ async def test_a_second_definition_is_not_served_under_the_settings_of_the_first
     assert service.names == ["lax"]
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_crashes_are_blamed_on_the_call_within_the_block_and_not_on_those_that_wait(system):
     service = Service(concurrency=1)
@@ -354,6 +360,7 @@ async def test_a_deploy_neither_ends_nor_extends_the_period(system, per_s, due_s
     assert due_s <= new.times_s[0] - old.times_s[0] < due_s + 1.5
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_a_job_has_one_turn_however_many_actors_work_for_it(system):
     service = Service(rate=2)

@@ -121,6 +121,7 @@ async def test_every_rate_holds_at_the_request_and_no_wait_times_out(system, ord
     provider.check_rates()
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_an_outer_rate_holds_after_slow_work_between_the_blocks(system):
     provider = Provider(requests={"rate": 2, "per": 0.5}, tokens={"rate": 100})
@@ -129,6 +130,7 @@ async def test_an_outer_rate_holds_after_slow_work_between_the_blocks(system):
     provider.check_rates()
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_a_block_in_a_method_covers_the_blocks_of_its_concurrent_steps(system):
     provider = Provider(requests={"rate": 4}, tokens={"rate": 100, "per": 5})
@@ -145,6 +147,7 @@ async def test_a_rate_within_itself_does_not_deadlock(system):
     provider.check_rates()
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_a_spent_quota_does_not_tie_up_a_shared_rate(system, caplog):
     provider = Provider(all={"rate": 2, "concurrency": 9}, spent={"rate": 1, "per": 3600}, unused={"rate": 1, "per": 3600})
@@ -158,6 +161,7 @@ async def test_a_spent_quota_does_not_tie_up_a_shared_rate(system, caplog):
     assert "holds the limit job/all during a long wait for job/spent" in caplog.text
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_a_hung_request_times_out_and_says_so(system):
     provider = Provider(requests={"rate": 1}, tokens={"rate": 1})
@@ -175,6 +179,7 @@ async def test_concurrencies_in_both_orders_get_a_warning_and_time_out(system, c
     assert "job/a and job/b in both orders" in caplog.text
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_a_deadlock_times_out_although_no_worker_sees_both_orders(system):
     provider = Provider(a={"concurrency": 1}, b={"concurrency": 1})
@@ -186,6 +191,7 @@ async def test_a_deadlock_times_out_although_no_worker_sees_both_orders(system):
             await provider.ask(system, [[("a", 1), ("b", 1)], [("B", 1), ("A", 1)]], gap_s=3)
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_a_moving_queue_within_a_concurrency_does_not_time_out(system):
     provider = Provider(a={"concurrency": 20}, b={"concurrency": 1})
@@ -193,6 +199,7 @@ async def test_a_moving_queue_within_a_concurrency_does_not_time_out(system):
         await provider.ask(system, [[("a", 1), ("b", 1)]] * 14, takes_s=3)
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_a_wait_in_a_block_pauses_the_timeout_only_if_the_whole_call_waits(system):
     provider = Provider(gpu={"concurrency": 1})
@@ -222,6 +229,7 @@ async def test_a_deploy_neither_repeats_a_request_nor_wastes_a_quota(system, sha
     assert len(provider.served["quota"]) == 8
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_a_block_that_outlives_a_cancelled_inner_wait_keeps_its_cost(system):
     provider = Provider(quota={"rate": 1, "per": 3}, gpu={"concurrency": 1})
@@ -232,6 +240,7 @@ async def test_a_block_that_outlives_a_cancelled_inner_wait_keeps_its_cost(syste
     provider.check_rates()
 
 
+@pytest.mark.part("programs")
 @pytest.mark.parametrize("rivals", [1, 5])
 @in_system
 async def test_a_slow_renewal_frees_the_inner_concurrency_and_still_ends(system, rivals):

@@ -152,6 +152,7 @@ def started(system):
     return system
 
 
+@pytest.mark.part("programs")
 @at_every_crash_point
 def test_an_actor_forgets_itself_with_its_commit(started):
     visit = started.client.actor(Visit, "v")

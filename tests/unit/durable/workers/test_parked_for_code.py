@@ -112,6 +112,7 @@ def test_a_begun_call_that_the_code_cannot_read_is_parked_until_a_rollback(shop,
     assert (shop.system.failures, shop.system.client.history("failed"), shop.paid) == ([], [], ["quote", "invoice"])
 
 
+@pytest.mark.part("programs")
 def test_a_method_cannot_catch_its_way_past_what_it_cannot_read(shop):
     outer, order = begun(shop)
     shop.deploy(
@@ -145,6 +146,7 @@ def test_a_stopped_call_stays_parked_until_it_can_compensate_or_is_skipped(shop,
     assert (shop.order().create(), shop.paid) == ("tea", ["quote", "invoice", *["refund"] * is_rolled_back])
 
 
+@pytest.mark.part("programs")
 @pytest.mark.parametrize("is_repeated", [False, True])
 def test_a_stop_that_finds_the_obstacle_waits_for_code_that_can_compensate(shop, is_repeated):
     outer, order = begun(shop)
@@ -182,6 +184,7 @@ def test_a_signal_that_does_not_fit_parks_nothing(shop, recwarn):
     assert (shop.system.failures, handle.done()) == ([], False)
 
 
+@pytest.mark.part("programs")
 def test_a_scheduled_call_waits_for_code_that_takes_its_arguments(shop):
     shop.deploy(ORDER)
     shop.order().place.schedule(after=60)("tea")

@@ -119,6 +119,7 @@ def add(system, app, name):
     return system.client.actor(app.classes[name], "1").add()
 
 
+@pytest.mark.part("programs")
 def test_a_class_with_actors_must_be_kept_or_retired(system):
     add(system, shop("Account", "Other", "Unused"), "Account")
     for app in shop("Wallet", "Other"), shop("Other"), shop():
@@ -223,6 +224,7 @@ def test_a_new_pattern_must_ask_for_its_past_messages(system):
     assert handled == [("shop", "order-1"), ("shop", "user-1")]
 
 
+@pytest.mark.part("programs")
 def test_a_pattern_that_has_run_before_is_not_new_after_a_rollback(system):
     handled = []
     old, new = handlers("shop", handled, "order-*"), handlers("shop", handled, "order-*", "user-*")

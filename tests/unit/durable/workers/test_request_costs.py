@@ -105,6 +105,7 @@ async def test_a_worker_gets_the_results_of_its_calls_without_asking(system, ser
     assert (served[wire.Await], took_s < caller.REMIND_S) == (0, True)
 
 
+@pytest.mark.part("programs")
 @pytest.mark.bounds(early_results_bytes_max=1_000)
 @in_system
 async def test_it_asks_at_once_if_it_has_dropped_results(system, served):

@@ -130,6 +130,7 @@ async def test_a_call_that_waits_for_its_permit_again_holds_no_limit(system):
     assert sorted(office.sent[-2:]) == ["lenders-0", "lenders-1"]
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_the_status_names_the_party_that_is_held_back_while_it_is(system):
     office = Office()
@@ -192,6 +193,7 @@ async def test_a_graceful_deploy_repeats_no_step(system, method, arguments, step
     assert [*Counter(office.sent).values()] == [1] * steps
 
 
+@pytest.mark.part("programs")
 @pytest.mark.parametrize("waits_for", ["a limit", "a step"])
 @in_system
 async def test_a_long_call_survives_the_trim_of_its_message_and_a_deploy(system, waits_for):

@@ -107,6 +107,7 @@ async def test_only_shielded_and_compensating_calls_work_after_a_stop(system, ki
         await assert_only_compensates(await stopped_book(system, kind, depth))
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_a_hold_outlasts_the_worker_of_its_job(system):
     async with system.working(press):

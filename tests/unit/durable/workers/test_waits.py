@@ -125,6 +125,7 @@ async def test_schedules_and_checkpoints_go_on_and_a_crash_loses_no_waiting_call
         assert await trips(system, cls, SHIPS) == [1] * SHIPS
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_a_crash_loses_no_call_that_has_waited_for_an_hour(system):
     async with system.working(app, limits=SMALL) as worker:
@@ -140,6 +141,7 @@ async def test_a_crash_loses_no_call_that_has_waited_for_an_hour(system):
         assert await trips(system, Ship, SHIPS) == [1] * SHIPS
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_schedules_run_while_long_steps_hold_all_slots(system):
     async with system.working(app, limits=SMALL):
@@ -154,6 +156,7 @@ async def test_schedules_run_while_long_steps_hold_all_slots(system):
 little_memory = pytest.mark.bounds(waiting_sessions_max=3, party_sessions_max=3, result_waiters_max=6)
 
 
+@pytest.mark.part("programs")
 @pytest.mark.parametrize("is_scheduled", [False, True], ids=["sent", "scheduled"])
 @little_memory
 @in_system
@@ -204,6 +207,7 @@ async def assert_is_quiet(requests: Counter) -> None:
     assert requests["HEADS"] <= 8  # Two partitions each have two reviews of suspended calls and of large values.
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_a_wait_for_a_call_that_has_begun_causes_no_requests(system, requests):
     async with system.working(app, limits=SMALL):
@@ -225,6 +229,7 @@ class Agent:
         return ctx.id
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_a_waiting_call_moves_with_its_share(system, requests):
     async with system.working(callers):
@@ -237,6 +242,7 @@ async def test_a_waiting_call_moves_with_its_share(system, requests):
     assert len(await system.bodies("Pilot/p")) == 12
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_a_waiting_call_is_not_blamed_for_the_crashes_during_its_wait(system):
     handle = await system.client.actor(Agent, "a").hire.start()

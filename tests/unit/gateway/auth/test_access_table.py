@@ -163,6 +163,7 @@ async def test_the_table_has_a_row_for_every_route(system):
     assert [one for one in routes if not is_tried(*one)] == []
 
 
+@pytest.mark.part("web")
 @in_system
 async def test_every_route_honours_grants(system):
     async with club(system) as gateway:
@@ -196,6 +197,7 @@ OPEN_READS = {
 MANY_ROOMS = "follow?pattern=*&cursor=now&live=sse", "sync"
 
 
+@pytest.mark.part("web")
 @in_system
 async def test_a_revocation_ends_every_kind_of_open_read_on_every_gateway(system):
     async with club(system) as first, keyed_gateway(system.new_client) as second:

@@ -183,6 +183,7 @@ HTTP: dict[str, tuple[tuple[str, ...], str, str, Any, dict[str, Any]]] = {
 }
 
 
+@pytest.mark.part("web")
 @in_system
 async def test_each_party_may_do_exactly_what_the_table_says(system):
     ids, wrong = map(str, count()), []
@@ -255,6 +256,7 @@ async def test_a_session_is_an_actors_from_its_first_deployment_until_its_app_is
 # ---------------------------------------------------------------------- callers that bypass the client's checks
 
 
+@pytest.mark.part("web")
 @in_system
 async def test_no_form_of_a_restricted_call_reaches_an_unexposed_method_even_before_the_class_is_deployed(system):
     credit = call_bytes("credit")
@@ -376,6 +378,7 @@ async def test_a_restricted_caller_cannot_cancel_a_failing_schedule_of_another_p
         assert await waiting == []
 
 
+@pytest.mark.part("web")
 @pytest.mark.bounds(timers_bytes_max=1_000_000)
 @in_system
 async def test_the_schedules_of_restricted_callers_leave_room_for_those_of_others(system):
@@ -426,6 +429,7 @@ async def test_a_restricted_callers_failing_scheduled_call_is_recorded_and_its_s
         assert [json.loads(one)["sender"] for one in await system.bodies("letters")] == ["ann"]
 
 
+@pytest.mark.part("web")
 @in_system
 async def test_a_methods_own_policy_retries_a_restricted_call_but_not_forever_and_not_for_wrong_arguments(system):
     attempts.clear()

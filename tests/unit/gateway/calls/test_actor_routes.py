@@ -242,6 +242,7 @@ WRONG = {
 }  # fmt: skip
 
 
+@pytest.mark.part("web")
 @in_system
 async def test_wrong_arguments_are_refused_with_their_cause_before_anything_is_stored(system):
     async with system.working(app), serving(system) as http:
@@ -290,6 +291,7 @@ async def test_an_error_response_has_a_traceback_only_if_the_token_may_read_comm
         assert "1 / int(self.balance)" in failed.json["error"]["traceback"]
 
 
+@pytest.mark.part("web")
 @in_system
 async def test_the_result_of_a_pending_call_can_be_fetched_later_from_its_location_header(system):
     await deploy(system, app)
@@ -371,6 +373,7 @@ async def test_a_member_whose_name_starts_with_an_at_sign_can_write(system):
         assert (await http("POST", "actor/Account/ann/who?one_way=true", **bearer("@ann"))).status == 202
 
 
+@pytest.mark.part("web")
 @in_system
 async def test_the_openapi_document_shows_only_what_the_token_may_use(system):
     await deploy(system, app)
@@ -405,6 +408,7 @@ async def test_the_openapi_document_shows_only_what_the_token_may_use(system):
 # ---------------------------------------------------------------------- the catalogue
 
 
+@pytest.mark.part("web")
 @in_system
 async def test_a_gateway_picks_up_the_actor_classes_of_a_new_deploy(system):
     """A deploy that changes nothing is not published to the catalogue."""
@@ -421,6 +425,7 @@ async def test_a_gateway_picks_up_the_actor_classes_of_a_new_deploy(system):
             await asyncio.sleep(0.1)
 
 
+@pytest.mark.part("web")
 @in_system
 async def test_a_class_name_belongs_to_one_group_until_that_group_is_removed(system):
     outcomes = await asyncio.gather(*(deploy(system, app_with_counter(name)) for name in "ab"), return_exceptions=True)

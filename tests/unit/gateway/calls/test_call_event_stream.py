@@ -60,6 +60,7 @@ def values_in(response: AsgiRequest) -> list[Any]:
     return [event["data"]["value"] for event in events_in(response) if "value" in event["data"]]
 
 
+@pytest.mark.part("web")
 @in_system
 async def test_a_stream_has_each_event_and_resumes_by_id_or_position(system):
     gateway = Gateway(client=system.new_client, origins=["http://app.example"])
@@ -111,6 +112,7 @@ async def test_a_repeated_step_discards_its_events(system):
     assert (discard["discards"], "value" in discard) == ([first["position"]], False)
 
 
+@pytest.mark.part("web")
 @pytest.mark.parametrize("cause", ["token", "connection", "shutdown"])
 @in_system
 async def test_an_interrupted_stream_has_no_end_and_leaves_nothing_behind(system, cause):
@@ -131,6 +133,7 @@ async def test_an_interrupted_stream_has_no_end_and_leaves_nothing_behind(system
         assert [task for task in asyncio.all_tasks() if task.get_name() == "trilogue-call-events"] == []
 
 
+@pytest.mark.part("web")
 @in_system
 async def test_streams_count_as_live_reads_and_keep_to_the_member_s_rate(system):
     values = [f"{at:01000}" for at in range(1_500)]

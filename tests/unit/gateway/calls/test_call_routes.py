@@ -163,6 +163,7 @@ async def test_whose_call_a_program_makes(system):
         assert (await ann("POST", "result/Order/hers/1/cancel")).json == {"cancelled": True}
 
 
+@pytest.mark.part("web")
 @pytest.mark.parametrize("padding", ["", "a message that moves the journal into its log " * 1_000], ids=["short", "long"])
 @in_system
 async def test_a_sleeping_call_stays_its_caller_s_after_its_message_is_gone(system, padding):
@@ -194,6 +195,7 @@ async def test_a_failed_call_stays_its_caller_s_and_its_result_names_the_run_tha
         assert (await ann("GET", call)).json["error"]["resumed_as"] == 2
 
 
+@pytest.mark.part("web")
 @in_system
 async def test_mistakes_are_named_and_leave_the_call_waiting(system):
     gateway = Gateway(client=system.new_client)
@@ -244,6 +246,7 @@ async def test_members_cannot_use_up_the_room_for_signals(system):
         assert (await ann("GET", call)).json == ["y" * 20_000]
 
 
+@pytest.mark.part("web")
 @in_system
 async def test_a_customer_cannot_use_up_the_room_of_a_manager(system):
     async with shop(system) as (ann, _, boss):

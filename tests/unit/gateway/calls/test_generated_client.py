@@ -60,6 +60,7 @@ async def test_the_generated_client_has_every_operation_and_its_calls_work(syste
     await gateway.close()
 
 
+@pytest.mark.part("web")
 @in_system
 async def test_what_is_hidden_from_generators_still_validates(system: System) -> None:
     gateway = Gateway(client=system.new_client)

@@ -58,6 +58,7 @@ async def opened(system):
     return gateway
 
 
+@pytest.mark.part("web")
 @in_system
 async def test_every_view_masks_the_secrets_that_the_method_gets_whole(system):
     seen.clear()
@@ -83,6 +84,7 @@ async def test_every_view_masks_the_secrets_that_the_method_gets_whole(system):
     assert [view for view in views if "sesame" in view or "73914" in view or MASK not in view] == []
 
 
+@pytest.mark.part("web")
 @in_system
 async def test_the_state_and_the_calls_that_were_stored_without_marks_are_masked_by_the_class(system):
     arguments = SecretStr("sesame-word"), SecretBytes(b"sesame-key"), Card.model_validate(CARD), Secret({"a": "sesame"}), "pad"
@@ -124,6 +126,7 @@ async def test_a_call_that_was_stored_without_marks_is_recognized_when_it_is_rep
         await gateway.close()
 
 
+@pytest.mark.part("web")
 @in_system
 async def test_a_signal_for_a_secret_is_masked_before_and_after_it_is_received(system):
     async with system.working(app):

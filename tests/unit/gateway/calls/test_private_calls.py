@@ -184,6 +184,7 @@ TOKENS = {
 }
 
 
+@pytest.mark.part("web")
 @pytest.mark.parametrize(("claims", "private"), TOKENS.values(), ids=TOKENS)
 @in_system
 async def test_no_route_shows_a_member_the_calls_of_others_or_the_states_of_another_class(system, claims, private):
@@ -291,6 +292,7 @@ async def test_a_member_sees_what_the_back_end_has_called_in_its_name_only_for_a
         assert (await ann("GET", f"result/{DESK}/1")).json["type"].endswith("no-result")
 
 
+@pytest.mark.part("web")
 @in_system
 async def test_only_the_owner_calls_a_method_without_the_mark_and_its_failed_call_can_be_resumed(system):
     class Shaky(Notes):
@@ -359,6 +361,7 @@ def test_an_earlier_catalogue_opens_and_exposes_nothing():
 # ---------------------------------------------------------------------- tokens with rights
 
 
+@pytest.mark.part("web")
 @in_system
 async def test_a_token_that_may_write_gets_its_own_results_and_events_and_no_others(system):
     async with system.working(app), client_of(system, write=[DESK]) as ann, client_of(system, "bob", write=[DESK]) as bob:

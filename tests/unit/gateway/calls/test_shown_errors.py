@@ -75,6 +75,7 @@ async def error_of(work):
     return raised.value
 
 
+@pytest.mark.part("web")
 @pytest.mark.parametrize("kind", KINDS)
 @in_system
 async def test_a_token_with_rights_gets_only_the_text_of_a_refusal(system, kind):
@@ -133,6 +134,7 @@ async def test_the_letter_about_a_restricted_callers_scheduled_call_has_no_text_
     assert SECRET.encode() not in letter.body
 
 
+@pytest.mark.part("web")
 @in_system
 async def test_a_restricted_caller_learns_of_a_stall_within_seconds_but_not_of_its_text(system):
     gateway, clock = Gateway(client=system.new_client, keys=[KEY_FILE]), asyncio.get_running_loop().time

@@ -149,6 +149,7 @@ async def test_each_failure_is_shown_once_with_its_steps_after_its_commits_and_i
             assert 'raise KeyError("trackng")' in one["error"]["traceback"]
 
 
+@pytest.mark.part("web")
 @in_system
 async def test_a_failure_leads_to_its_continuation_which_shows_what_it_has_inherited(system):
     async with serving(system) as console:
@@ -190,6 +191,7 @@ async def test_a_parent_shows_the_child_that_it_continues_and_a_second_continuat
         assert "did not run, and has the outcome of call 2" in "\n".join(timeline_lines(child, []))
 
 
+@pytest.mark.part("web")
 @pytest.mark.bounds(timeline_page_notes_max=4, timeline_notes_max=12, timeline_work_bytes_max=15_000)
 @in_system
 async def test_a_page_reads_a_bounded_part_of_the_failures_and_says_what_it_lacks(system):
@@ -205,6 +207,7 @@ async def test_a_page_reads_a_bounded_part_of_the_failures_and_says_what_it_lack
         assert (newest["entries"][0]["error"]["type"], len(alone["steps"])) == ("KeyError", 1)
 
 
+@pytest.mark.part("web")
 @in_system
 async def test_kept_work_is_hidden_without_the_right_to_read_commits_and_for_an_erased_call(system):
     order = system.client.actor(Order, "17")
@@ -225,6 +228,7 @@ async def test_kept_work_is_hidden_without_the_right_to_read_commits_and_for_an_
 # ---------------------------------------------------------------------- listing and resuming
 
 
+@pytest.mark.part("web")
 @in_system
 async def test_errors_precede_refusals_and_only_what_was_counted_is_resumed_once(system):
     async with serving(system) as console:
@@ -324,6 +328,7 @@ async def test_a_restricted_caller_can_neither_resume_nor_forge_a_continuation(s
         assert (effects, await console.selection()) == (["shop/Order/17/1"], [call])
 
 
+@pytest.mark.part("web")
 @in_system
 async def test_a_resumed_call_of_a_restricted_caller_stays_restricted(system):
     token = new_token(TOKEN, Rights("ann", read=[Prefix("")], write=[Prefix("")]))

@@ -120,6 +120,7 @@ async def serving(system: System, *, has_key: bool = False, origins: tuple[str, 
 # ---------------------------------------------------------------------- the timeline
 
 
+@pytest.mark.part("web")
 @in_system
 async def test_the_timeline_has_each_kind_of_call_with_its_outcome(system: System) -> None:
     order = system.client.actor(Order, "17")
@@ -160,6 +161,7 @@ async def test_the_timeline_has_each_kind_of_call_with_its_outcome(system: Syste
         assert (timeline["status"], [one["seq"] for one in timeline["entries"] if one["may_cancel"]]) == ("parked", [9])
 
 
+@pytest.mark.part("web")
 @in_system
 async def test_a_failing_call_shows_its_steps_and_attempts_and_keeps_them_after_a_retry_succeeds(system: System) -> None:
     async with serving(system) as console:
@@ -203,6 +205,7 @@ async def test_pages_cover_a_long_history_once_and_never_call_a_skipped_call_a_s
     assert [one["result"]["json"] for one in awaited] == [one["seq"] - sum(k < one["seq"] for k in skipped) for one in awaited]
 
 
+@pytest.mark.part("web")
 @in_system
 async def test_a_repeating_schedule_shows_each_run_once_and_a_trimmed_actor_what_is_left(system: System) -> None:
     order = system.client.actor(Order, "17")
@@ -219,6 +222,7 @@ async def test_a_repeating_schedule_shows_each_run_once_and_a_trimmed_actor_what
         assert (await console.actor())["entries"][0]["detail"] == "name slow, after 3 days, every 90 s"
 
 
+@pytest.mark.part("web")
 @in_system
 async def test_an_unfinished_call_stays_in_the_timeline_when_its_message_is_deleted(system: System) -> None:
     order = system.client.actor(Order, "17")
@@ -236,6 +240,7 @@ async def test_an_unfinished_call_stays_in_the_timeline_when_its_message_is_dele
         assert await console.outcomes(before=2, limit=1) == [(1, None, "parked")]
 
 
+@pytest.mark.part("web")
 @in_system
 async def test_a_callers_text_cannot_pass_for_a_dead_letter(system: System) -> None:
     order = system.client.actor(Order, "17")
@@ -247,6 +252,7 @@ async def test_a_callers_text_cannot_pass_for_a_dead_letter(system: System) -> N
         assert {status for _, _, status in await console.outcomes()} == {"succeeded"}
 
 
+@pytest.mark.part("web")
 @in_system
 async def test_large_and_malformed_arguments_are_omitted_and_pages_stay_small(system: System) -> None:
     order = system.client.actor(Order, "17")
@@ -297,6 +303,7 @@ async def test_every_value_that_is_left_out_opens_whole_but_only_for_a_member_th
             assert (await console.member(read=["Order/18", COMMITS]).whole(value)).status == 403
 
 
+@pytest.mark.part("web")
 @in_system
 async def test_a_number_that_a_float_would_round_keeps_its_digits(system: System) -> None:
     async with serving(system) as console:
@@ -312,6 +319,7 @@ async def test_each_route_refuses_an_unknown_parameter(system: System) -> None:
             assert (response.status, "'limt'" in response.json["detail"]) == (400, True)
 
 
+@pytest.mark.part("web")
 @in_system
 async def test_a_large_state_is_loaded_on_request_and_shows_the_ends_of_its_collections(system: System) -> None:
     order = system.client.actor(Order, "17")
@@ -332,6 +340,7 @@ async def test_a_large_state_is_loaded_on_request_and_shows_the_ends_of_its_coll
         assert [*prices] == ["… 4,950 earlier items", *map(str, range(4_950, 5_000))]
 
 
+@pytest.mark.part("web")
 @in_system
 async def test_the_list_of_actors_can_mark_those_that_are_held_up(system: System) -> None:
     async with serving(system, has_key=True) as console:
@@ -349,6 +358,7 @@ async def test_the_list_of_actors_can_mark_those_that_are_held_up(system: System
         assert (await operator.get("marks", **{"class": "Order", "id": range(51)})).status == 400
 
 
+@pytest.mark.part("web")
 @in_system
 async def test_messages_are_calls_json_text_or_bytes_and_can_be_followed(system: System) -> None:
     async with serving(system) as console:
@@ -367,6 +377,7 @@ async def test_messages_are_calls_json_text_or_bytes_and_can_be_followed(system:
 # ---------------------------------------------------------------------- actions
 
 
+@pytest.mark.part("web")
 @in_system
 async def test_a_repeated_skip_does_not_skip_the_next_call(system: System) -> None:
     order = system.client.actor(Order, "17")
@@ -380,6 +391,7 @@ async def test_a_repeated_skip_does_not_skip_the_next_call(system: System) -> No
         assert (await console.act("skip", seq=2)).json["changed"]
 
 
+@pytest.mark.part("web")
 @in_system
 async def test_a_cancelled_schedule_never_runs_and_the_actor_can_still_be_rebuilt(system: System) -> None:
     order = system.client.actor(Order, "17")
@@ -424,6 +436,7 @@ async def test_a_wrong_action_is_refused(system: System, wrong: dict[str, Any], 
 # ---------------------------------------------------------------------- rights
 
 
+@pytest.mark.part("web")
 @in_system
 async def test_each_token_sees_only_what_it_may_read(system: System) -> None:
     order = system.client.actor(Order, "17")
@@ -450,6 +463,7 @@ async def test_each_token_sees_only_what_it_may_read(system: System) -> None:
         assert (await insider.actor("state"))["state"]["json"]["count"] == 0
 
 
+@pytest.mark.part("web")
 @in_system
 async def test_a_reader_sees_a_suspended_calls_own_events_but_nothing_from_its_commit(system: System) -> None:
     order = system.client.actor(Order, "17")
@@ -471,6 +485,7 @@ async def test_a_reader_sees_a_suspended_calls_own_events_but_nothing_from_its_c
         assert [(await member.act("stop", seq=2)).status for member in (reader, insider)] == [403, 403]
 
 
+@pytest.mark.part("web")
 @in_system
 async def test_the_systems_view_names_the_worst_actors_first_and_only_readable_ones(system: System) -> None:
     async with serving(system, has_key=True) as console:
@@ -503,6 +518,7 @@ async def test_a_watcher_lists_the_unfinished_calls_of_the_actors_whose_commits_
         assert (await console.member(watch=True).get("calls", waits_for="approval")).status == 400
 
 
+@pytest.mark.part("web")
 @in_system
 async def test_only_an_operator_of_the_session_may_act(system: System) -> None:
     async with serving(system, has_key=True) as console:
@@ -517,6 +533,7 @@ async def test_only_an_operator_of_the_session_may_act(system: System) -> None:
         assert (await operator.actor())["status"] == "paused"
 
 
+@pytest.mark.part("web")
 @in_system
 async def test_another_site_cannot_act_even_if_the_gateway_allows_its_origin(system: System) -> None:
     async with serving(system, origins=("*",)) as console:

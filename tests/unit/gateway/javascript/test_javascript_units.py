@@ -13,6 +13,7 @@ HERE = Path(__file__).parent
 ROOT = HERE.parents[3]
 
 
+@pytest.mark.sampled("web", every=6)
 @pytest.mark.parametrize("file", sorted(HERE.glob("*.test.mjs")), ids=lambda file: file.name)
 def test_the_client_passes_its_unit_tests(file: Path) -> None:
     run_node_tests(file)

@@ -43,6 +43,7 @@ async def remove_room(system, gateway, way: str) -> None:
                 await restricted.delete("other")
 
 
+@pytest.mark.part("web")
 @pytest.mark.parametrize("way", ["python", "conditional", "forget", "http", "restricted"])
 @in_system
 async def test_no_former_member_reaches_the_next_session_of_that_name(system, way):

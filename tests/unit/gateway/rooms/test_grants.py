@@ -134,6 +134,7 @@ async def test_a_gateway_without_a_key_may_grant_everything(system):
     await gateway.close()
 
 
+@pytest.mark.part("web")
 @in_system
 async def test_an_actor_changes_grants_with_its_commit_and_a_rebuild_changes_none(system):
     client = system.client
@@ -190,6 +191,7 @@ async def test_the_stored_grants_stay_proportional_to_the_live_ones_under_concur
 # ---------------------------------------------------------------------- forgetting a member
 
 
+@pytest.mark.part("web")
 @in_system
 async def test_forgotten_grants_end_in_a_running_gateway_and_no_worker_repeats_them(system):
     client = system.client
@@ -280,6 +282,7 @@ async def test_a_grant_works_as_soon_as_it_is_acked(system):
             assert (await ann("PUT", f"stream/room-{k}")).status == 201
 
 
+@pytest.mark.part("web")
 @in_system
 async def test_a_member_with_3000_rooms_lists_them_in_pages_beside_its_patterns(system):
     names = [f"room-{k:04}" for k in range(3_600)]
@@ -301,6 +304,7 @@ async def test_a_member_with_3000_rooms_lists_them_in_pages_beside_its_patterns(
         assert {room: count for room, count in counts.items() if count} == dict.fromkeys(granted, 1)
 
 
+@pytest.mark.part("web")
 @in_system
 async def test_a_gateway_that_cannot_confirm_grants_refuses_but_a_short_outage_ends_nothing(system):
     await rooms(system, "granted", "lobby")
@@ -331,6 +335,7 @@ async def test_a_gateway_that_cannot_confirm_grants_refuses_but_a_short_outage_e
         await by_pattern.leave()
 
 
+@pytest.mark.part("web")
 @in_system
 async def test_idle_members_cost_no_lookups(system):
     await rooms(system, "room")
@@ -352,6 +357,7 @@ async def test_idle_members_cost_no_lookups(system):
         await asyncio.gather(*(one.leave().task for one in streams))
 
 
+@pytest.mark.part("web")
 @in_system
 async def test_grants_and_open_streams_survive_a_division(system):
     await rooms(system, "room")

@@ -171,6 +171,7 @@ def test_a_restore_repeats_a_later_beginning_but_widens_nothing():
     assert later.taken_from(stored(first)) == {"a": ("write", 9), "b": ("read", 5), "c": ("read", 2)}
 
 
+@pytest.mark.part("web")
 @in_system
 async def test_changing_the_level_of_a_grant_keeps_its_history_hidden(system):
     async def grant_is(level, after):

@@ -49,6 +49,7 @@ def journal_bytes(system: System) -> dict[Any, bytes]:
     return {path: path.read_bytes() for path in system.root.rglob("*") if path.is_file()}
 
 
+@pytest.mark.part("web")
 @in_system
 async def test_a_signal_reaches_each_subscribed_client_once_and_is_not_stored(system: System) -> None:
     async with (

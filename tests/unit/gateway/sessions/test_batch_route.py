@@ -58,6 +58,7 @@ async def test_http_headers_set_the_expected_seq_and_the_key_of_a_batch(system: 
         assert (await http("GET", "stream/s")).status == 404
 
 
+@pytest.mark.part("web")
 @in_system
 async def test_an_invalid_batch_stores_nothing(system: System) -> None:
     async with serving(system) as http:

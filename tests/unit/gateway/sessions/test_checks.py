@@ -191,6 +191,7 @@ async def test_a_member_whose_checks_hang_keeps_few_threads_and_blocks_no_other(
         assert await system.bodies("room") == [b"2", b"3"]
 
 
+@pytest.mark.part("web")
 @in_system
 async def test_each_checked_message_of_a_batch_counts_towards_the_rate_limit(system):
     async with checked(system, moderate) as ann:

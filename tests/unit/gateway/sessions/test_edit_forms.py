@@ -132,6 +132,7 @@ async def read_in_every_way(client: Client, cursor: str) -> list[Any]:
     return [form_of(one.kind), *map(form_of_message, [*messages, copy.deepcopy(messages[0]._replace(n=1))])]
 
 
+@pytest.mark.part("web")
 @in_system
 async def test_every_read_has_the_form_also_after_a_division(system: System) -> None:
     client = system.client
@@ -145,6 +146,7 @@ async def test_every_read_has_the_form_also_after_a_division(system: System) -> 
     assert {*await read_in_every_way(client, cursor)} == {BodyForm.WRITTEN}
 
 
+@pytest.mark.part("web")
 @pytest.mark.parametrize("headers", [{}, {"trilogue-id": "a"}])
 @in_system
 async def test_a_copy_with_the_form_of_its_original_reads_the_same(system: System, headers: dict[str, str]) -> None:

@@ -36,6 +36,7 @@ async def test_history_reads_as_if_the_session_ended_before_a_seq(system):
     assert await seqs(before=11) == await seqs(before=11, last=5) == [10]
 
 
+@pytest.mark.part("web")
 @in_system
 async def test_http_pages_backwards_without_gaps_whatever_the_sizes(system):
     choices = random.Random(1)
@@ -58,6 +59,7 @@ async def test_http_pages_backwards_without_gaps_whatever_the_sizes(system):
             assert (await ann("GET", f"stream/room?{wrong}")).status == 400, wrong
 
 
+@pytest.mark.part("web")
 @in_system
 async def test_a_few_large_messages_shorten_no_page(system):
     for bodies in [b"1"] * 131, *[[b"x" * 700_000]] * 3, [b"1"] * 16:

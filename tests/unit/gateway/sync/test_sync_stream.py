@@ -193,6 +193,7 @@ async def test_a_count_far_behind_is_marked_as_a_lower_bound(system: System) -> 
         assert stream.field("unread") == {"long": 1_000, "large": 5}
 
 
+@pytest.mark.part("web")
 @in_system
 async def test_long_messages_are_shortened_in_rows_and_very_long_ones_come_only_as_rows(system: System) -> None:
     async with chatting(system) as chat:
@@ -208,6 +209,7 @@ async def test_long_messages_are_shortened_in_rows_and_very_long_ones_come_only_
             assert b"Infinity" not in json.dumps((await chat.open("ann")).rows).encode()
 
 
+@pytest.mark.part("web")
 @in_system
 async def test_a_slow_reader_holds_little_and_gets_a_row_for_each_room(system: System) -> None:
     async with chatting(system) as chat:
@@ -224,6 +226,7 @@ async def test_a_slow_reader_holds_little_and_gets_a_row_for_each_room(system: S
         assert len(slow.seqs("busy")) < 20
 
 
+@pytest.mark.part("web")
 @in_system
 async def test_keep_alives_continue_while_idle_or_rate_limited_until_the_token_expires(system: System) -> None:
     async with chatting(system) as chat:
@@ -239,6 +242,7 @@ async def test_keep_alives_continue_while_idle_or_rate_limited_until_the_token_e
         assert (await chat.request("ann", "GET", "/healthz")).json["readers"] == 0
 
 
+@pytest.mark.part("web")
 @in_system
 async def test_many_rooms_open_in_order_beyond_the_limit_of_one_connection(system: System) -> None:
     names = [f"r{k}" for k in range(330)]
@@ -372,6 +376,7 @@ async def test_a_poll_lists_the_newest_room_first(system: System) -> None:
     assert [row["session"] for row in json.loads(rooms.partition(b"data:")[2])] == names[::-1]
 
 
+@pytest.mark.part("web")
 @in_system
 async def test_a_poll_returns_changed_rows_at_once_and_otherwise_the_next_events(system: System) -> None:
     async def poll(chat, cursor):
@@ -396,6 +401,7 @@ async def test_a_poll_returns_changed_rows_at_once_and_otherwise_the_next_events
         assert await poll(other, cursor) == (["rooms", "ready"], newer)
 
 
+@pytest.mark.part("web")
 @in_system
 async def test_a_revoked_member_gets_no_queued_event_or_signal(system: System) -> None:
     async with chatting(system) as chat:
@@ -480,6 +486,7 @@ async def test_a_summary_spares_the_unchanged_rows_on_any_gateway(system: System
             assert (await AsgiRequest(chat.gateway, "GET", "sync", trilogue_rooms=bad, **bearer("ann"))).status == 400
 
 
+@pytest.mark.part("web")
 @in_system
 async def test_a_back_end_gets_the_counts_that_a_device_shows(system: System) -> None:
     client, rights = system.client, {"read": ["open*"], "grants": True}
@@ -512,6 +519,7 @@ async def test_a_back_end_gets_the_counts_that_a_device_shows(system: System) ->
             await client.unread_counts("ann", read="open*")
 
 
+@pytest.mark.part("web")
 @in_system
 async def test_leaving_makes_nothing_unread_also_after_a_compaction(system: System) -> None:
     client, names = system.client, ["granted", "python", "plain", "queued"]
@@ -545,6 +553,7 @@ async def counts_of(chat: Chat, system: System, member: str) -> dict[str, tuple[
     return {room: tuple(one) for room, one in found.items()}
 
 
+@pytest.mark.part("web")
 @pytest.mark.parametrize("seed", range(3))
 @in_system
 async def test_back_ends_and_devices_count_as_a_model_does_with_any_sizes_and_receipts(system: System, seed: int) -> None:
@@ -592,6 +601,7 @@ async def test_back_ends_and_devices_count_as_a_model_does_with_any_sizes_and_re
             await phone.shows("unread", **counts)
 
 
+@pytest.mark.part("web")
 @in_system
 async def test_a_count_that_stops_early_says_that_it_is_a_lower_bound(system: System) -> None:
     client, picture = system.client, bytes(300_000)

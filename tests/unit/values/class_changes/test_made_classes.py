@@ -37,6 +37,7 @@ def argument(hint=Any):
     return Parameter(hint, Signature("value", Signature.POSITIONAL_ONLY), "shop")
 
 
+@pytest.mark.part("programs")
 def test_another_process_restores_the_values_and_stores_them_alike():
     from statistics import linear_regression
     from urllib.robotparser import RequestRate

@@ -165,6 +165,7 @@ def test_an_actor_equals_the_plain_one_after_failed_calls_and_a_crash_at_any_poi
         check(system)
 
 
+@pytest.mark.part("programs")
 @settings(max_examples=examples(500))
 @given(st.randoms(use_true_random=True), st.sampled_from([1, 2, 256]), st.integers(0, 5))
 def test_a_delta_restores_the_new_bytes_and_is_about_as_large_as_the_edits(random, letters, edits):

@@ -95,6 +95,7 @@ REPLACEMENTS = [
 ]
 
 
+@pytest.mark.part("programs")
 @both_forms
 @pytest.mark.parametrize("more", ["", "s.plain.append(new('p')); s.named['q'] = new('q')"], ids=["only items", "also fields"])
 def test_unknown_fields_end_up_where_they_do_with_plain_collections(splits, more):
@@ -146,6 +147,7 @@ def test_reads_agree_on_a_random_default_and_a_real_change_is_still_found(item):
     assert has_changed(kind, first, stored)
 
 
+@pytest.mark.part("programs")
 @pytest.mark.parametrize("item", [Tagged, TaggedModel])
 def test_each_change_stores_a_bounded_number_of_the_defaults_that_reads_have_seen(item):
     kind, stored = board(item), old_items(1200)

@@ -225,6 +225,7 @@ def test_a_call_record_without_a_canonical_digest_is_compared_if_the_arguments_h
     assert same_arguments(first._replace(canonical=None), second) is False
 
 
+@pytest.mark.part("programs")
 def test_the_digest_does_not_depend_on_the_process():
     program = (
         "from functools import partial; from trilogue.durable.replay.inputs import Inputs; chars = {*'abcdefgh'};"

@@ -190,5 +190,6 @@ def test_a_value_is_never_counted_as_larger_than_it_is(value):
         codec.dump(value, bound_bytes=len(packed) // 20)
 
 
+@pytest.mark.part("programs")
 def test_a_value_just_below_the_limit_passes(store):
     assert store.take([TEXT] * 64) is None

@@ -126,6 +126,7 @@ def test_an_array_of_pandas_is_restored(route):
             assert restored.equals(value)
 
 
+@pytest.mark.part("programs")
 def test_cells_are_stored_as_the_items_of_a_list():
     """Cells of common types have a path of their own, which must give the same bytes as earlier releases."""
     samples = [*OBJECTS, datetime(2030, 1, 2, tzinfo=UTC), timedelta(1), [UUID(int=2)], np.ones((), "f2"), np.zeros(1, "i1,f4")]

@@ -40,6 +40,7 @@ COLUMNS = [pa.array([1, 2]), pa.chunked_array([[1], [2]]), pd.Series([1, 2]), pl
 dump, load = ValueCodec().dump, ValueCodec().load
 
 
+@pytest.mark.part("programs")
 @pytest.mark.parametrize("generate", [arrow_value, pandas_value, polars_value])
 @pytest.mark.parametrize("count", [40, pytest.param(3_000, marks=[pytest.mark.long, pytest.mark.full_size])])
 def test_no_generated_table_comes_back_different(generate, count):
@@ -316,6 +317,7 @@ def test_a_forged_stream_is_refused_and_runs_no_code():
     assert Foreign.loads == loads
 
 
+@pytest.mark.part("programs")
 def test_a_process_without_pandas_shows_a_frame_but_cannot_load_it():
     code = """if True:
         import sys
@@ -411,6 +413,7 @@ class Shelf:
         return len(self.kept)
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_tables_work_with_keys_rebuilds_signals_events_and_schedules(system):
     shelf = system.client.actor(Shelf, "1")

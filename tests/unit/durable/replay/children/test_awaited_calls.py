@@ -171,6 +171,7 @@ def test_an_awaited_call_never_overtakes_earlier_calls(system):
     assert entries(system) == ["first", "second", "third", "last"]
 
 
+@pytest.mark.part("programs")
 def test_an_awaited_call_counts_once_after_an_outage_of_a_week(system):
     system.stop(elsewhere)
     handle = system.client.actor(Caller, "c").remote.start("x")
@@ -201,6 +202,7 @@ def test_a_plain_handler_can_await_an_actor(system):
     assert app.state(system.client, "plain-1", after=system.client.send("plain-1", b"x")) == {"count": 1}
 
 
+@pytest.mark.part("programs")
 def test_an_awaited_call_survives_the_callers_failure_and_is_not_repeated(system):
     with pytest.raises(ValueError, match="afterwards"):
         system.client.actor(Caller, "c").fails_afterwards()
@@ -208,6 +210,7 @@ def test_an_awaited_call_survives_the_callers_failure_and_is_not_repeated(system
     assert entries(system, "other") == []
 
 
+@pytest.mark.part("programs")
 def test_a_retry_repeats_a_failed_call_unless_the_method_has_acted_on_the_failure(system):
     gate["is_down"] = True
     assert system.client.actor(Caller, "c").needs_service() == "up"
@@ -242,6 +245,7 @@ def test_a_deadlock_of_two_chains_ends_with_a_call_that_never_runs(system):
     assert [app.state(system.client, f"Caller/{name}").got for name in "ab"] == [[1], []]
 
 
+@pytest.mark.part("programs")
 def test_a_call_to_an_actor_without_a_worker_times_out_and_never_runs(system):
     system.stop(elsewhere)
     handles = [system.client.actor(Caller, k).remote.start(f"late {k}") for k in range(5)]

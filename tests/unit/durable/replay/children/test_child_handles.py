@@ -213,6 +213,7 @@ def test_a_started_call_outlives_its_parent_and_may_await_it(system):
     assert app.state(system.client, "Parent/p").heard == 2
 
 
+@pytest.mark.part("programs")
 @pytest.mark.parametrize("is_own", [True, False])
 def test_a_parent_and_a_child_that_wait_for_each_other_time_out(system, is_own):
     async def scenario(ctx):
@@ -356,6 +357,7 @@ def test_a_signal_counts_once_through_a_deploy_whose_difference_is_accepted(syst
     assert handle.result(5) == expected
 
 
+@pytest.mark.part("programs")
 def test_a_cycle_through_a_found_call_gives_a_warning(system):
     async def scenario(ctx):
         await (await child(ctx).await_parents_call.start()).result()

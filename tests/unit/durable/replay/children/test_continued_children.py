@@ -157,6 +157,7 @@ def test_a_failed_child_continues_and_one_that_succeeded_does_not_run(system, me
     assert app.calls(system.client, status="failed") == []
 
 
+@pytest.mark.part("programs")
 @pytest.mark.parametrize(("method", "is_started"), [("place", True), ("place_twice", True), ("place_twice", False)])
 def test_one_further_attempt_continues_all_children_of_a_gather_whenever_they_failed(system, method, is_started):
     async def scenario(ctx):  # The end of `place` would stop the children that it awaits.
@@ -311,6 +312,7 @@ async def sent(ctx):
     payment(ctx).collect.send(7)
 
 
+@pytest.mark.part("programs")
 def test_a_failed_child_does_not_charge_again_under_another_name(system):
     handle = fail(system, lambda ctx: collect(ctx, 5, "payment"), "a")
     scenarios.append(lambda ctx: collect(ctx, 7, "other"))
@@ -352,6 +354,7 @@ def test_a_started_child_gets_each_signal_once(system, method):
     assert finish(system, fail(system, scenario, "a", method=method), method) == ["before", "after its failure"]
 
 
+@pytest.mark.part("programs")
 def test_a_call_that_leaves_with_its_parents_failure_is_not_made_again(system):
     async def scenario(ctx):
         task = asyncio.ensure_future(payment(ctx).book(5))  # The parent's stop cannot end a plain method halfway.

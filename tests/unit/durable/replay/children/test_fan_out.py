@@ -70,6 +70,7 @@ def system():
         yield system
 
 
+@pytest.mark.part("programs")
 @at_every_crash_point
 def test_calls_in_several_turns_count_once_through_every_crash(system):
     assert system.client.actor(Job, "1").run([400_000] * 5, 1) == [400_000] * 5

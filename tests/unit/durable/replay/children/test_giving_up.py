@@ -329,6 +329,7 @@ def test_a_stopped_parent_compensates_after_its_child(system, trip):
     assert effects == ["reserve hotel", "release hotel", "apologize"]
 
 
+@pytest.mark.part("programs")
 @pytest.mark.bounds(cancelled_calls_max=3)
 def test_a_stop_reaches_more_calls_than_a_busy_actor_can_remember(system, trip):
     system.client.actor(Service, "hotel").be_busy.start(7200)

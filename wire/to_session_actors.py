@@ -95,6 +95,7 @@ class History(Request[tuple[HistoryPage, int]], tag=23):
     after: int
     limit: int
     size_bytes: Count | None = None  # An approximate limit
+    with_bodies: bool = True  # As in `PageRange`
 
 
 class Newest(Request[tuple[HistoryPage, int]], tag=24):

@@ -190,6 +190,7 @@ class PageRange(NamedTuple):
     after: Ordinal
     limit: int
     size_bytes: int = 1 << 62  # As in HISTORY. The store has a limit of its own.
+    with_bodies: bool = True  # Otherwise the bodies are empty, and `sent_at_us` may be 0.
 
 
 class Pages(LogRead[Annotated[list[HistoryPage], Meta(min_length=1)]], tag=141):

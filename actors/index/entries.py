@@ -23,6 +23,8 @@ from trilogue.actors.protocol.ids import is_streamed
 ENTRY: Final = struct.Struct("<QQQQqIIIIII")
 """last_seq, frame_index, first_seq, first_n, stored_at_us, offset, size, crc, share_bytes, row, sender"""
 ENTRY_BYTES: Final = ENTRY.size
+NO_HEADERS: Final = 1 << 31
+"""As a `row`, says that the run is all of its block and has no headers. A page without bodies need not read that block."""
 KEY: Final = struct.Struct("<QQq")
 """hash, seq, stored_at_us"""
 KEY_BYTES: Final = KEY.size

@@ -19,7 +19,15 @@ from typing import Any
 import msgpack
 
 from trilogue.actors.index.disk_index import DiskIndex, DiskIndexDamaged
-from trilogue.actors.index.entries import FRAME_WORD, LAST_SEQ_WORD, EditEntry, IndexPart, RecordLocation, last_seq_in
+from trilogue.actors.index.entries import (
+    FRAME_WORD,
+    LAST_SEQ_WORD,
+    NO_HEADERS,
+    EditEntry,
+    IndexPart,
+    RecordLocation,
+    last_seq_in,
+)
 from trilogue.actors.index.entries import ReadRecord as ReadRecord
 from trilogue.actors.index.folds import SessionFolds
 from trilogue.actors.index.recent import Recent, TrimOrEdit
@@ -36,6 +44,7 @@ from trilogue.actors.protocol.format.records import (
     GONE,
     KIND,
     OMITTED,
+    RUN,
     RUN_FIELDS,
     SENT_AT_US,
     SESSION,
@@ -278,10 +287,13 @@ class PartitionIndex:
 
     # ------------------------------------------------------------------ runs
 
-    def runs(self, session: str, after: int, limit: int, bytes_max: int, read: ReadRecord) -> list[Run] | int:
+    def runs(
+        self, session: str, after: int, limit: int, bytes_max: int, read: ReadRecord, with_bodies: bool = True
+    ) -> list[Run] | int:
         """Return consecutive messages of the session after seq `after`: at most `limit`, and about `bytes_max` bytes.
 
-        If the first requested message is trimmed, return the first available seq instead.
+        If the first requested message is trimmed, return the first available seq instead. Unless `with_bodies`, the runs that
+        have no headers may come from their entries alone, with empty bodies.
         """
         found: list[Run] = []
         size = 0
@@ -296,9 +308,15 @@ class PartitionIndex:
             if location.frame_index <= floor:
                 return self.first_available(session)
             count = min(limit, location.first_seq + location.messages - next_seq)
-            room = bytes_max - size - location.share_bytes
+            is_read = with_bodies or location.row != NO_HEADERS
+            size += location.share_bytes if is_read else RECORD_OVERHEAD_BYTES
+            room = bytes_max - size
             edits = self._in_force_for(session, next_seq, count, room) if next_seq <= last_edited else {}
-            item = self.item_at(session, location, read, is_part=count < location.messages)
+            item = (
+                self.item_at(session, location, read, is_part=count < location.messages)
+                if is_read
+                else _bare(session, location)
+            )
             if item[KIND] == GONE:  # The bodies are gone: lost, or removed by a trim that is not indexed yet.
                 return found or location.first_seq + location.messages
             run = tuple.__new__(Run, item) if len(item) == RUN_FIELDS else readable_run(item)
@@ -310,7 +328,6 @@ class PartitionIndex:
                 found.append(part_of(run, next_seq, count))
             next_seq += count
             limit -= count
-            size += location.share_bytes
             if limit <= 0 or size >= bytes_max:  # The search for the next run would pass the entry of every edit before it.
                 break
         return found
@@ -713,6 +730,11 @@ class PartitionIndex:
                 break
             found[:0] = self._disk_index.numbers(segment, session, sender_id, first_n, last_n)
         return found
+
+
+def _bare(session: str, entry: RecordLocation) -> list[Any]:
+    numbers = entry.sender_id, entry.first_n, entry.first_seq, entry.stored_at_us
+    return [RUN, session, *numbers, [0] * entry.messages, [b""] * entry.messages]
 
 
 def _page_bytes_of(edit: EditEntry) -> int:

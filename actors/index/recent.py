@@ -15,7 +15,7 @@ import msgspec
 from msgspec import Meta, Raw
 from zlib_ng.zlib_ng import crc32
 
-from trilogue.actors.index.entries import ENTRY, ENTRY_BYTES, EditEntry, FoldEntry, first_word
+from trilogue.actors.index.entries import ENTRY, ENTRY_BYTES, NO_HEADERS, EditEntry, FoldEntry, first_word
 from trilogue.actors.index.recent_sessions import HELD_ENTRY_BYTES, NUMBERED_BYTES, SESSION_BYTES, RecentSessions
 from trilogue.actors.protocol.errors import ProtocolError
 from trilogue.actors.protocol.format.compacted_frame import payload_of_records, records_at
@@ -233,7 +233,7 @@ class Recent:
             sender = self._note_run(sessions, senders + origins, ns + rows - 1, times_us)
             if keys:
                 self.sessions.add_keys(zip(repeat(sessions), keys, count(seqs), repeat(times_us)))
-            return [(sessions, sender, ns, seqs, times_us, rows, offset, size, crc, size, 0)]
+            return [(sessions, sender, ns, seqs, times_us, rows, offset, size, crc, size, 0 if headers else NO_HEADERS)]
         batch = Batch(*columns)
         batch.check()
         time_us = times_us if isinstance(times_us, int) else max(times_us)
@@ -263,7 +263,8 @@ class Recent:
             firsts = tuple([map(column.__getitem__, starts) for column in firsts])
             ends, sums = [*starts[1:], rows], [0, *accumulate(shares)].__getitem__
             messages, shares = map(sub, ends, starts), map(sub, map(sums, ends), map(sums, starts))
-        return zip(*firsts, messages, repeat(offset), repeat(size), repeat(crc), shares, starts, strict=False)
+        places = starts if headers or len(starts) > 1 else [NO_HEADERS]
+        return zip(*firsts, messages, repeat(offset), repeat(size), repeat(crc), shares, places, strict=False)
 
     def _take_other(
         self,

@@ -10,7 +10,7 @@ from typing import Any, Final
 import msgspec
 from msgspec import Raw
 
-from trilogue.actors.index.entries import ReadRecord, RecordLocation
+from trilogue.actors.index.entries import NO_HEADERS, ReadRecord, RecordLocation
 from trilogue.actors.index.rows import DiskIndexDamaged
 from trilogue.actors.protocol.format.records import FIRST_N, KEYED, RUN, SESSION, THINNED, items_in
 from trilogue.wire import BATCH
@@ -36,7 +36,7 @@ class _Contents(msgspec.Struct, array_like=True, tag=BATCH, gc=False):
 
     def run_at(self, session: str, location: RecordLocation) -> list[Any] | None:
         first_seq, first_n, _, _, _, _, sender_id, messages, _, row, stored_at_us = location
-        own = slice(row, row + messages)
+        own = slice(messages) if row == NO_HEADERS else slice(row, row + messages)
         if len(bodies := self.bodies[own]) != messages or session.encode() not in bytes(self.sessions):
             return None
         sent_at_us = [self.sent_at_us] * messages if isinstance(self.sent_at_us, int) else self.sent_at_us[own]

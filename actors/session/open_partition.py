@@ -395,8 +395,10 @@ class OpenPartition:
         """Return each session's last readable seq. Raises `Unavailable` if no store responds."""
         return await self.load(sessions, lambda heads: heads)
 
-    def page(self, session: str, after: int, limit: int, size_bytes: int) -> Awaitable[wire.HistoryPage]:
-        return self._pages.read(wire.PageRange(session, after, limit, size_bytes))
+    def page(
+        self, session: str, after: int, limit: int, size_bytes: int, with_bodies: bool = True
+    ) -> Awaitable[wire.HistoryPage]:
+        return self._pages.read(wire.PageRange(session, after, limit, size_bytes, with_bodies))
 
     async def message(self, session: str, seq: int) -> Run | int:
         """Return a run with only this message, or the session's first available seq if the message was trimmed."""

@@ -52,10 +52,11 @@ class Reads:
     def history(self, connection: Connection, request: wire.History) -> None:
         session, after, limit = request.session, request.after, request.limit
         size_bytes = request.size_bytes or self._limits.history_bytes_max
-        if after >= 0 and self._answer_from_cache(connection, request.id, session, after, limit, size_bytes):
+        with_bodies = request.with_bodies
+        if after >= 0 and with_bodies and self._answer_from_cache(connection, request.id, session, after, limit, size_bytes):
             return
         check_read(self._partition, session, after, limit)
-        respond_later(connection, request.id, partial(self._history, connection, session, after, limit, size_bytes))
+        respond_later(connection, request.id, partial(self._history, session, after, limit, size_bytes, with_bodies))
 
     def newest(self, connection: Connection, request: wire.Newest) -> None:
         session, last = request.session, request.last
@@ -63,7 +64,7 @@ class Reads:
         if self._answer_from_cache(connection, request.id, session, None, last, size_bytes):
             return
         check_read(self._partition, session, 0, last)
-        respond_later(connection, request.id, partial(self._history, connection, session, None, last, size_bytes))
+        respond_later(connection, request.id, partial(self._history, session, None, last, size_bytes, True))
 
     def anticipate(self, batch: wire.Batch) -> None:
         """Start to cache the sessions of a batch that a light user has just submitted."""
@@ -92,20 +93,20 @@ class Reads:
         connection.reply(request, hit)
         return True
 
-    async def _history(self, asker: Connection, session: str, after: int | None, limit: int, size_bytes: int) -> list[Any]:
+    async def _history(self, session: str, after: int | None, limit: int, size_bytes: int, with_bodies: bool) -> list[Any]:
         """Return the response to HISTORY (the page after seq `after`). If `after` is None, return the response to NEWEST."""
         partition = self._partition
 
         def admit(heads: list[int]) -> tuple[int, SessionTail | None]:
             [head] = heads
             depth = limit if after is None else head - after
-            return head, partition.tails.admit(session, head, depth) if depth <= limit else None
+            return head, partition.tails.admit(session, head, depth) if depth <= limit and with_bodies else None
 
         head, tail = await partition.load([session], admit)
         start = max(0, head - limit) if after is None else after
         if start >= head:
             return [None, head]
-        page = await partition.page(session, start, min(limit, head - start), size_bytes)
+        page = await partition.page(session, start, min(limit, head - start), size_bytes, with_bodies)
         if isinstance(page, int) and after is None:
             page = await partition.page(session, page - 1, limit, size_bytes) if page <= head else None
         if isinstance(page, wire.ReaderBatch):

@@ -484,10 +484,12 @@ class StoreReader:
         """Build the PAGES response. It ends with the page that reaches the target, and is no larger than one long page."""
         pages: list[wire.HistoryPage] = []
         used_bytes, most_bytes = 0, self._limits.history_bytes_max
-        for session, after, limit, size_bytes in _within_time_slice(wanted):
-            runs = index.runs(session, after, limit, min(size_bytes, most_bytes - used_bytes), read)
+        for session, after, limit, size_bytes, with_bodies in _within_time_slice(wanted):
+            runs = index.runs(session, after, limit, min(size_bytes, most_bytes - used_bytes), read, with_bodies)
             pages.append(page := runs if isinstance(runs, int) else reader_batch_of(runs) if runs else None)
-            used_bytes += page.size_bytes if isinstance(page, wire.ReaderBatch) else 0
+            if isinstance(page, wire.ReaderBatch):
+                used_bytes += page.size_bytes
+                page.bodies = page.bodies if with_bodies else [b""] * len(page)
             if used_bytes >= min(target_bytes, most_bytes):
                 break
         return pages

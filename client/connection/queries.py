@@ -203,12 +203,14 @@ class History:
 
         return await self._of_each(sessions, seek_in)
 
-    async def messages(self, session: str, after: int, limit: int, size_bytes: int | None = None) -> tuple[list[Message], int]:
+    async def messages(
+        self, session: str, after: int, limit: int, size_bytes: int | None = None, *, with_bodies: bool = True
+    ) -> tuple[list[Message], int]:
         """Return a gapless page of messages after seq `after`, and the session's last seq. At its end the page is empty.
 
         Raises `HistoryTrimmed` if the next message was trimmed.
         """
-        batch, head = await self._page(session, after, limit, size_bytes)
+        batch, head = await self._page(session, after, limit, size_bytes, with_bodies)
         return [] if batch is None else MessagePage([batch]).messages(), head
 
     async def page(self, session: str, after: int, limit: int, size_bytes: int | None = None) -> tuple[list[Run], int]:
@@ -216,7 +218,9 @@ class History:
         batch, head = await self._page(session, after, limit, size_bytes)
         return [] if batch is None else reader_runs_of(batch), head
 
-    async def _page(self, session: str, after: int, limit: int, size_bytes: int | None) -> tuple[wire.ReaderBatch | None, int]:
+    async def _page(
+        self, session: str, after: int, limit: int, size_bytes: int | None, with_bodies: bool = True
+    ) -> tuple[wire.ReaderBatch | None, int]:
         seen = self.links.heads.of(session)
         page_limit = min(limit, self._messages_max)
 
@@ -236,7 +240,7 @@ class History:
             return page, head
 
         page, head = await self.links.ask(
-            session, read, wire.History(session, after, page_limit, size_bytes), layout=self.layout
+            session, read, wire.History(session, after, page_limit, size_bytes, with_bodies), layout=self.layout
         )
         self.links.heads.note(session, head)
         return page, head

@@ -162,7 +162,9 @@ async def _senders_between(history: History, session: str, after: int, upto: int
     """Return `senders_of` the messages with `after` < seq <= `upto`. Raises `HistoryTrimmed`."""
     found: list[str | None] = []
     while (at := after + len(found)) < upto:
-        messages, head = await history.messages(session, at, upto - at, COUNTED_PAGE_BYTES_MAX)
+        messages, head = await history.messages(
+            session, at, upto - at, COUNTED_PAGE_BYTES_MAX, with_bodies=may_hold_receipts(session)
+        )
         if not messages:
             raise Unavailable(f"session {session!r} is reported to end at {head}, but had {upto} messages")
         found += senders_of(messages)

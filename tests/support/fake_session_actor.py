@@ -299,7 +299,7 @@ class FakeSessionActor:
                 return [1, [self.server.address]]  # The fake also acts as the store.
             case wire.Pages(wanted):
                 most = self.page_messages
-                return [page_of(self.runs(session, after, min(limit, most))) for session, after, limit, _ in wanted[:most]]
+                return [page_of(self.runs(session, after, min(limit, most))) for session, after, limit, *_ in wanted[:most]]
             case wire.Mark():
                 return [[1, 7], self.epoch]
             case wire.Facts(sessions, [wire.Fact.DELETED_UPTO]):

@@ -39,7 +39,7 @@ class ClientParts:
         self.batches = Batches(links, outbox, self.mutations)
         self.caller = Caller(links, outbox, sender, self.values, tasks)
         self.positions = Positions(self.history, self.mutations)
-        self.last_times: dict[str, tuple[int, int]] = {}  # {room: (a last seq, that message's time)}, for ``rooms``
+        self.last_times: dict[str, tuple[int, int, bool]] = {}  # Each `_LastTime` of ``rooms``
         self.subscriptions = SubscriptionManager(self.history, tasks, owner, file)
         self.tasks = tasks
         self.owner = owner

@@ -1,7 +1,6 @@
 """Lists a member's rooms and a room's members, for back ends and for the gateway. ``direct.read_positions`` counts."""
 
 import asyncio
-import heapq
 import re
 from bisect import bisect_right
 from collections.abc import Callable, Collection, Container, Mapping, Sequence
@@ -40,7 +39,12 @@ from trilogue.commits.commit import unpack
 PAGE_ROOMS_MAX: Final = 1_000
 REQUEST_MEMBERS_MAX: Final = 10_000
 LAST_TIMES_MAX: Final = 200_000
+READ_ROOMS_MIN: Final = 16
+_UNKNOWN_US: Final = 2**63
 _JSON: Final = "application/json"
+
+type _LastTime = tuple[int, int, bool]
+"""A room's last seq, a time that its preview does not exceed, and whether that is the preview's own time."""
 
 
 class RoomSummary(NamedTuple):
@@ -158,8 +162,8 @@ async def rooms(
 async def rooms_in(parts: ClientParts, scope: RoomScope, after: str, limit: int, hidden: bool) -> tuple[list[RoomSummary], int]:
     """Return a page of the member's rooms, and the number of rooms that were looked at.
 
-    The order needs the time of each room's preview. The client remembers that while the preview is the room's last message, so
-    a later list reads only the rooms that have changed, and those on its page.
+    The order is that of the previews' times, which are no later than the rooms' `_last_times`. So previews are read in that
+    order, until no further room can reach the page.
     """
     limit = check_count("limit", limit, 1, PAGE_ROOMS_MAX)
     if type(hidden) is not bool:
@@ -169,40 +173,45 @@ async def rooms_in(parts: ClientParts, scope: RoomScope, after: str, limit: int,
     known = await parts.positions.load(scope.member)
     names = scope.rooms(known)
     heads = await parts.history.heads(name for name in names if not is_of_actor(name, scope.class_names))
-    previews: dict[str, tuple[int, int]] = {}  # {room: (seq, time)}, which are 0 without one.
-    shown: dict[str, Message | None] = {}
+    start = (-int(cursor[1]), cursor[2]) if after else (-_UNKNOWN_US, "")
+    wanted = {name: head for name, head in heads.items() if hidden in map(known.settings_of(name).hides, (0, head))}
+    times = await _last_times(parts, {name: head for name, head in wanted.items() if head > scope.hidden_upto(name)}, limit)
+    found: list[tuple[int, str, Message | None]] = []
 
-    async def read(name: str, *, keeps: bool) -> None:
+    async def read(name: str) -> None:
         last = await preview_of(parts.history, CountedRoom(name, scope.hidden_upto(name) + 1), heads[name])
-        previews[name] = (last.seq, shown_time_us(last)) if last else (0, 0)
-        parts.last_times.pop(name, None)
-        if len(parts.last_times) >= LAST_TIMES_MAX:
-            parts.last_times.clear()
-        if last:
-            parts.last_times[name] = previews[name]
-        if keeps:
-            shown[name] = last
+        at_us = shown_time_us(last) if last else 0
+        if last and last.seq == heads[name]:
+            parts.last_times[name] = last.seq, at_us, True
+        if (-at_us, name) > start and known.settings_of(name).hides(last.seq if last else 0) == hidden:
+            found.append((-at_us, name, last))
 
-    def first_keys() -> list[tuple[int, str]]:
-        keys = ((-at_us, name) for name, (seq, at_us) in previews.items() if known.settings_of(name).hides(seq) == hidden)
-        return heapq.nsmallest(limit, filter((-int(cursor[1]), cursor[2]).__lt__, keys) if after else keys)
-
-    for name, head in heads.items():
-        if head <= scope.hidden_upto(name):
-            previews[name] = 0, 0
-        elif (remembered := parts.last_times.get(name, (0, 0)))[0] == head:
-            previews[name] = remembered
-    await for_each(heads.keys() - previews.keys(), partial(read, keeps=False), BATCH_ROOMS_MAX)
-    while missing := {name for _, name in first_keys()}.difference(shown):  # A trim may change the order.
-        await for_each(missing, partial(read, keeps=True), BATCH_ROOMS_MAX)
-    keys = first_keys()
-    positions = {name: max(known.of(name), scope.hidden_upto(name)) for _, name in keys}
+    all_times = dict.fromkeys(wanted, (0, 0, True)) | times
+    keys = sorted((-at_us, name) for name, (_, at_us, is_exact) in all_times.items() if not is_exact or (-at_us, name) > start)
+    for batch in batched(keys, max(limit, READ_ROOMS_MIN), strict=False):
+        if len(found) == limit and found[-1][:2] < batch[0]:
+            break
+        await for_each([name for _, name in batch], read, BATCH_ROOMS_MAX)
+        found[:] = sorted(found)[:limit]
+    positions = {name: max(known.of(name), scope.hidden_upto(name)) for _, name, _ in found}
     counts, _ = await count_unread(parts.history, scope.member, positions, depth_for(len(names)))
     page = [
-        RoomSummary(name, shown[name], known.of(name), *counts[name], known.settings_of(name).muted, hidden, f"{-key}:{name}")
-        for key, name in keys
+        RoomSummary(name, last, known.of(name), *counts[name], known.settings_of(name).muted, hidden, f"{-key}:{name}")
+        for key, name, last in found
     ]
     return page, len(heads)
+
+
+async def _last_times(parts: ClientParts, heads: Mapping[str, int], limit: int) -> dict[str, _LastTime]:
+    """Return the remembered times, and ask the stores' indexes for the others, unless one page has room for those."""
+    kept = parts.last_times
+    times = {name: one for name, head in heads.items() if (one := kept.get(name)) and one[0] == head}
+    if len(kept) + len(unknown := heads.keys() - times.keys()) > LAST_TIMES_MAX:
+        kept.clear()
+    indexed = await parts.bulk.last_times(unknown) if len(unknown) > limit else {}
+    asked = {name: (heads[name], at_us, False) for name, at_us in indexed.items() if at_us}
+    kept |= asked
+    return {name: (heads[name], _UNKNOWN_US, False) for name in unknown} | asked | times
 
 
 # ---------------------------------------------------------------------- a room's members

@@ -267,7 +267,7 @@ class Names(LogRead[tuple[list[str], list[tuple[int, int, int | None]], str | No
 
 
 class Fact(IntEnum):
-    """A seq of a session."""
+    """A seq or a time of a session."""
 
     FIRST = 0  # The first available one, or else the next one
     LAST = 1
@@ -275,6 +275,7 @@ class Fact(IntEnum):
     LAST_AT_FRAME = 3  # The last one in the frames up to `Facts.point`
     FIRST_SINCE = 4  # The first available one that was stored since the time `Facts.point`, or else the next one
     ANY_SINCE = 5  # Likewise, but it may be gone
+    LAST_TIME = 6  # A time in µs after which none of its messages was stored, or 0 if that is unknown
 
 
 class Facts(LogRead[Annotated[list[list[int]], Meta(min_length=1)]], tag=66):
@@ -286,7 +287,7 @@ class Facts(LogRead[Annotated[list[list[int]], Meta(min_length=1)]], tag=66):
 
     @property
     def right(self) -> Right:
-        return Right.READ if {*self.wanted} <= {Fact.DELETED_UPTO, Fact.LAST_AT_FRAME} else Right.SYSTEM
+        return Right.READ if {*self.wanted} <= {Fact.DELETED_UPTO, Fact.LAST_AT_FRAME, Fact.LAST_TIME} else Right.SYSTEM
 
 
 class Folds(LogRead[tuple[list[Any], str | None]], tag=58):

@@ -71,6 +71,8 @@ def fact_of(index: PartitionIndex, session: str, fact: Fact, point: int, upto: i
             return index.last_seq(session)
         case Fact.DELETED_UPTO:
             return index.deleted_upto(session)
+        case Fact.LAST_TIME:
+            return part.place(-1).stored_at_us if (part := index.newest_part(session)) is not None else 0
         case Fact.LAST_AT_FRAME:
             return index.head_at(session, max(0, min(point, upto)))
     first_seq = index.first_available(session)

@@ -201,7 +201,7 @@ class History:
                 found += await self.links.ask(log, read, wire.Seek(log, some, *time, with_gone))
             return found
 
-        return await self._of_each(sessions, seek_in)
+        return await self.of_each(sessions, seek_in)
 
     async def messages(
         self, session: str, after: int, limit: int, size_bytes: int | None = None, *, with_bodies: bool = True
@@ -259,16 +259,17 @@ class History:
     async def heads(self, sessions: Iterable[str]) -> dict[str, int]:
         if isinstance(sessions, str):
             raise UsageError(f"heads takes a list of sessions: write heads([{sessions!r}])")
-        return await self._of_each(sessions, self._heads_chunk)
+        return await self.of_each(sessions, self._heads_chunk)
 
     async def extents(self, sessions: Iterable[str]) -> dict[str, Extent]:
-        return await self._of_each(sessions, self._extents_chunk)
+        return await self.of_each(sessions, self._extents_chunk)
 
     async def extent(self, session: str) -> Extent:
         [extent] = await self._extents_chunk([session], self.layout)
         return extent
 
-    async def _of_each[Item](self, sessions: Iterable[str], ask: AskAbout[Item]) -> dict[str, Item]:
+    async def of_each[Item](self, sessions: Iterable[str], ask: AskAbout[Item]) -> dict[str, Item]:
+        """Return each session's item. `ask` gets some sessions of one partition at a time."""
         wanted = list(dict.fromkeys(check_session(session) for session in sessions))
         if not wanted:
             return {}

@@ -77,7 +77,6 @@ class Grants:
         self._tables = OrderedDict[str, GrantTable]()  # Of the sessions that this client has last checked for compaction.
         self._cached = OrderedDict[str, GrantTable]()  # By session, the least recently read first.
         self._cached_grants = 0
-        self._cached_restore: str | None = None
 
     async def of(self, member: str) -> dict[str, Any]:
         return {session: shown(grant) for session, grant in sorted((await self.levels(member)).items())}
@@ -87,9 +86,6 @@ class Grants:
         session = grants_session(member)
         self._links.routes.trust.need_all_rights("read grants")
         head = await self.confirmed_head(session)
-        if (restore := self._links.routes.restores.restore_id) != self._cached_restore:  # It may have taken changes back.
-            self._cached.clear()
-            self._cached_grants, self._cached_restore = 0, restore
         table, _ = await self.read(session, self._cached.get(session) or GrantTable(), head)
         if (former := self._cached.pop(session, None)) is not None:
             self._cached_grants -= len(former.levels) + _MEMBER_GRANTS

@@ -334,17 +334,23 @@ class BulkReader:
 
     async def deleted(self, stores: PartitionStores, sessions: list[str]) -> list[int]:
         """Return the seq up to which each session is deleted, or 0. Call this only if the partition gives out marks."""
-        return await self._seqs(stores, sessions, wire.Fact.DELETED_UPTO)
+        return await self._facts(stores, sessions, wire.Fact.DELETED_UPTO)
 
     async def heads_at(self, stores: PartitionStores, sessions: list[str], frame: int) -> list[int]:
         """Return each session's last seq in the frames up to `frame`. Call this only if the partition gives out marks."""
-        return await self._seqs(stores, sessions, wire.Fact.LAST_AT_FRAME, frame)
+        return await self._facts(stores, sessions, wire.Fact.LAST_AT_FRAME, frame)
 
-    async def _seqs(self, stores: PartitionStores, sessions: list[str], fact: wire.Fact, point: int = 0) -> list[int]:
-        seqs: list[int] = []
-        while some := sessions[len(seqs) : len(seqs) + self._links.limits.records_sessions_max]:
-            seqs += [seq for seq, *_ in await stores.get(wire.Facts(some, [fact], point))]
-        return seqs
+    async def last_times(self, sessions: Iterable[str]) -> dict[str, int]:
+        """Return the `Fact.LAST_TIME` of each session."""
+        return await self._history.of_each(
+            sessions, lambda some, layout: self._facts(self.stores_of(layout.log_of(some[0])), some, wire.Fact.LAST_TIME)
+        )
+
+    async def _facts(self, stores: PartitionStores, sessions: list[str], fact: wire.Fact, point: int = 0) -> list[int]:
+        found: list[int] = []
+        while some := sessions[len(found) : len(found) + self._links.limits.records_sessions_max]:
+            found += [one for one, *_ in await stores.get(wire.Facts(some, [fact], point))]
+        return found
 
     async def batches(
         self, stores: PartitionStores, spans: AsyncIterator[SeqRange], *, passes_over_gone: bool = False

@@ -51,6 +51,7 @@ def about(session):
             wire.History(session, 0, 1), wire.Newest(session, 1), wire.Heads(both), wire.Extents(both),
             wire.Seek(0, both, 0, False, False), wire.Subscribe(1, [(one, 0) for one in both], 1, 1),
             wire.Facts(both, [wire.Fact.DELETED_UPTO]), wire.Facts(both, [wire.Fact.LAST_AT_FRAME], 1),
+            wire.Facts(both, [wire.Fact.LAST_TIME]),
             wire.Pages([wire.PageRange(one, 0, 1) for one in both]), wire.Edits(session, 0, None),
             wire.SentBy(session, "ann", 0),
         ],

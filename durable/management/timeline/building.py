@@ -298,6 +298,7 @@ class _Entries:
         entry["may_cancel"] = outcome is None and not commit.has_begun(seq) and seq != self._current
         if (continuation := continuation_in(message)) is not None:
             entry = self._as_continuation(entry, seq, continuation.failed_seq)
+            entry["caller"] = continuation.sender or message.sender  # As its method sees it.
         return _as_failure(entry, failure)
 
     def _as_continuation(self, entry: TimelineEntry, seq: int, failed_seq: int) -> TimelineEntry:

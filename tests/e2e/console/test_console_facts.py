@@ -313,6 +313,7 @@ def test_a_child_that_was_resumed_before_its_parent_is_shown_to_have_run_once(pa
     visit(page, gateway, "actor", **{"class": "Payment", "id": order_id})
     expect(entry(page, 3)).to_contain_text("did not run: outcome of #2")
     expect(entry(page, 2)).not_to_contain_text("did not run")
+    expect(entry(page, 2).locator("summary .when")).to_contain_text(f"Purchase/{order_id}")  # Its caller is the first one.
 
 
 def test_refusals_speak_to_a_person(page, keyed_gateway):

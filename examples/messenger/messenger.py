@@ -127,7 +127,7 @@ def push(members: list[str], room: str) -> None:
 async def notify(event: Event, ctx: Context) -> None:
     if event.timer:
         await ctx.once("push", push_round, ctx.resource(client), ctx.session, int(event.body or 0))
-    elif "trilogue-quiet" not in event.headers:
+    elif event.headers.get("trilogue-quiet") != "true":
         ctx.later(SOON_S, name=f"soon {event.at_us // (SOON_S * 10**6)}")  # The messages of each period share a timer.
         ctx.later(LATE_S, name="late", body=b"%d" % event.at_us)  # For those who seemed connected at first.
 

@@ -188,6 +188,7 @@ class FixedLimits:
     http_refused_bytes_per_s: int = 16 * MIB  # Rate at which the rest of a refused request body is read and discarded.
     http_lingering_spare_max: int = 64  # How far lingering connections may exceed the connection limit.
     member_rooms_max: int = 200_000  # Maximum number of rooms in all sync streams of one member.
+    watched_members_max: int = 2_000_000  # Maximum number of members in all rooms whose presence a gateway watches.
     gateway_report_ms: int = 5_000  # Interval of a gateway's reports to the Supervisors.
     gateway_listed_ms: int = 600_000  # How long a gateway stays listed after a report.
     gateways_listed_max: int = 1_024  # Maximum number of gateways that a Supervisor lists.

@@ -164,7 +164,7 @@ class RoomMembers:
         self._standings.committed(runs)
 
     def revised(self, session: str) -> None:
-        """Note a new revision, which for a member's positions means that they were forgotten."""
+        """Note a deletion or a new revision, which for a member's positions means that they are forgotten."""
         if session.startswith(POSITIONS):
             self._presence.forget(session.removeprefix(POSITIONS))
 

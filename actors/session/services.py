@@ -18,6 +18,7 @@ from trilogue.actors.protocol.format.blocks import Messages, runs_in, sessions_i
 from trilogue.actors.protocol.ids import HIDDEN, STREAMS
 from trilogue.actors.protocol.layout import Layout
 from trilogue.actors.protocol.sequencing.conditional_writes import PendingWrite
+from trilogue.actors.protocol.sequencing.mutations import DELETE
 from trilogue.actors.protocol.sequencing.sequencer_events import (
     AckedEffect,
     AnsweredEffect,
@@ -95,6 +96,12 @@ class PartitionServices:
             self._signs_of_life.submitted(connection)
             serve(connection, request)
 
+        def relay(connection: Connection, request: wire.Relay) -> None:
+            session, action, *_ = request.mutation
+            if action == DELETE:  # No time of last sight may follow it in the log.
+                self._members.revised(session)
+            self._mutations.relay(connection, request)
+
         return {
             wire.Submit: submit,
             wire.Credit: self.readers.credit,
@@ -103,7 +110,7 @@ class PartitionServices:
             wire.Answer: self._read_only_calls.answer,
             wire.Withdraw: self._read_only_calls.withdraw,
             wire.Write: partial(of_sender, self._submissions.write),
-            wire.Relay: partial(of_sender, self._mutations.relay),
+            wire.Relay: partial(of_sender, relay),
             wire.Place: self._mutations.place,
             wire.MoveState: self._moves.change,
             wire.Copy: self._moves.copy,

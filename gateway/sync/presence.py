@@ -2,7 +2,8 @@
 
 A member is connected while it has a sync stream, and for `LINGER_S` longer, so a reconnection or the next poll changes nothing.
 Each report returns the partition's *news*: who has come or gone on any gateway, and which rooms have other members. The gateway
-lists a watched room once for all its watchers, and then only applies the news. So an idle member or watcher costs nothing.
+lists a watched room once for all its watchers, and then only applies the news. So an idle member costs nothing, and an
+idle watcher only the keep-alive of any live reader (``sessions.live``).
 """
 
 import asyncio
@@ -16,7 +17,7 @@ from typing import Final
 
 from trilogue import wire
 from trilogue.actors.protocol.delivery.presence import TICK_S
-from trilogue.actors.protocol.errors import TrilogueError
+from trilogue.actors.protocol.errors import InvalidRange, TrilogueError
 from trilogue.actors.protocol.ids import POSITIONS, check_session
 from trilogue.actors.runtime.tasks import Tasks, for_each
 from trilogue.client.connection.links import Links
@@ -25,7 +26,7 @@ from trilogue.client.rooms import REQUEST_MEMBERS_MAX, names_of, standings_of
 from trilogue.gateway.auth.authentication import AdmittedRequest
 from trilogue.gateway.responses import BadRequest, flag_of, query_of
 from trilogue.gateway.sessions.live import LiveReader
-from trilogue.gateway.sync.events import event
+from trilogue.gateway.sync.events import COMMENT, event
 from trilogue.gateway.sync.output import Flusher, Output
 
 LINGER_S: Final = 2.0
@@ -86,6 +87,7 @@ class GatewayPresence:
         self._reports: dict[int, _Reports] = {}  # By log. Each has a task.
         self._watched: dict[tuple[str, bool], _Watched] = {}
         self._rooms_of: dict[str, set[_Watched]] = {}  # By member.
+        self._listed_members = 0  # In all watched rooms.
         self._unlisted: set[_Watched] = set()
         self._news: dict[str, bool] = {}
         self._is_applying = False
@@ -111,9 +113,6 @@ class GatewayPresence:
             member, _ = self._lingering.popitem(last=False)
             del self._streams[member]
             self._note(member, False)
-        for watched in self._watched.values():
-            for output in watched.watchers:
-                output.keep_alive(now_s)
 
     def _note(self, member: str, is_connected: bool) -> None:
         self._report_to_all()
@@ -178,7 +177,10 @@ class GatewayPresence:
         for room in rooms:
             room.watchers[output] = reader
             output.add(room.whole)
-        self._unlisted.update(room for room in rooms if not room.whole)
+        if unlisted := [room for room in rooms if not room.whole]:
+            output.add(COMMENT)  # A client takes a silent beginning for a proxy that buffers.
+            output.unpaid_requests += len(unlisted)
+            self._unlisted.update(unlisted)
         self._report_to_all()
         self._apply_soon()
 
@@ -190,6 +192,7 @@ class GatewayPresence:
             with call.access.watching(access_changed):
                 while not reader.is_over and (is_live or output.queued_bytes or not all(room.whole for room in rooms)):
                     await output.write_or_wait()
+                    output.keep_alive(self._flusher.loop.time())
         finally:
             for room in rooms:
                 del room.watchers[output]
@@ -228,10 +231,12 @@ class GatewayPresence:
         self._is_applying = False
 
     async def _list(self, room: _Watched) -> None:
-        links = self._links
+        links, most = self._links, self._links.limits.watched_members_max
         try:
-            names = await names_of(links, room.session, "", links.limits.returned_items_max, room.joined)
+            names = await names_of(links, room.session, "", most + 1, room.joined)
             standings = await standings_of(links, room.session, names)
+            if self._listed_members + len(names) - len(room.members) > most:
+                raise InvalidRange(f"the watched rooms would have more than {most} members")
         except TrilogueError:
             for reader in room.watchers.values():
                 reader.end()
@@ -248,4 +253,5 @@ class GatewayPresence:
                 del self._rooms_of[member]
         for member in members:
             self._rooms_of.setdefault(member, set()).add(room)
+        self._listed_members += len(members) - len(room.members)
         room.members = members

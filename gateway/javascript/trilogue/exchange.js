@@ -29,16 +29,16 @@ export class Exchange {
 
   /**
    * Yields the response's text as it arrives.
-   * @param {Response} response
+   * @param {Response} response @param {number} pauseMs More time for each chunk after the first.
    */
-  async *chunks(response) {
+  async *chunks(response, pauseMs = 0) {
     const reader = response.body?.getReader()
     if (!reader) {  // The `fetch` of React Native has no streams.
       yield await this.#hear(response.text(), SILENCE_MAX_MS + this.#extraMs)
       return
     }
     const decoder = new TextDecoder()
-    for (let extraMs = this.#extraMs; ; extraMs = 0) {
+    for (let extraMs = this.#extraMs; ; extraMs = pauseMs) {
       const { done, value } = await this.#hear(reader.read(), SILENCE_MAX_MS + extraMs)
       if (done) return
       yield decoder.decode(value, { stream: true })

@@ -69,7 +69,7 @@ export class Gateway {
 
   /**
    * Yields the text of an event stream.
-   * @param {string} path @param {RequestOptions} options
+   * @param {string} path @param {RequestOptions & { pauseMs?: number }} options
    */
   async *follow(path, options) {
     const { exchange, response } = await this.#open("GET", path, options)
@@ -77,8 +77,8 @@ export class Gateway {
       const { status, headers } = response
       const isStream = headers.get("content-type")?.startsWith("text/event-stream")
       if (!isStream || !headers.has(TIME_HEADER)) throw new ForeignError(status)
-      exchange.isStream = !options.extraMs
-      yield* exchange.chunks(response)
+      exchange.isStream = !options.extraMs && !options.pauseMs
+      yield* exchange.chunks(response, options.pauseMs)
     } finally {
       this.#finish(exchange)
     }

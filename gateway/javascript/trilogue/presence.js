@@ -9,6 +9,7 @@ import { Bell, controllerWith } from "./waiting.js"
 const ROOMS_MAX = 100
 const POLL_MS = 5000
 const RECONNECT_MS = 1000
+const KEEP_ALIVE_MAX_MS = 20_000
 
 export class Presence {
   #gateway
@@ -51,7 +52,7 @@ export class Presence {
       let hasHeard = false
       try {
         const path = `v1/presence?${query}&joined=true${this.#polls ? "" : "&live=sse"}`
-        for await (const events of eventsOf(this.#gateway.follow(path, { signal }))) {
+        for await (const events of eventsOf(this.#gateway.follow(path, { signal, pauseMs: KEEP_ALIVE_MAX_MS }))) {
           hasHeard = true
           if (!signal.aborted) events.forEach(({ data }) => this.#apply(data))
         }

@@ -160,3 +160,22 @@ test("a cleared storage is filled again", async t => {
   await pass(7000)
   assert.deepEqual((await client.rooms()).map(room => room.last.value), [1])
 })
+
+test("a stream of presence may pause for 20 s, and is replaced after 30 s", async t => {
+  const { gateway, online, pass } = worldOf(t)
+  const client = await online()
+  const event = 'event: presence\ndata:{"session":"a","connected":["bob"]}\n\n'
+  const headers = { "content-type": "text/event-stream" }
+  const watch = signal => new ReadableStream({
+    start(body) {
+      body.enqueue(Buffer.from(event))
+      signal.addEventListener("abort", () => body.error(signal.reason))
+    },
+  })
+  gateway.intercept = ({ route, signal, serve }) => route === "presence" ? marked(new Response(watch(signal), { headers })) : serve()
+  client.presence("a")
+  await pass(20_000)
+  assert.deepEqual([client.activity("a").present, gateway.requested("GET", "presence").length], [["bob"], 1])
+  await pass(12_000)
+  assert.equal(gateway.requested("GET", "presence").length, 2)
+})

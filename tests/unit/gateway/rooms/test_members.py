@@ -1,14 +1,31 @@
 """Who may see a room's members, what a moderator may do, and what the new calls say to bad input."""
 
 import asyncio
+import random
+from collections import Counter
 
 import pytest
 
 from in_process_system import in_system
 from members import begun, holder, keyed_gateway, member
-from trilogue import TerminalError
+from trilogue import TerminalError, wire
+from trilogue.actors.store.reader import StoreReader
 from trilogue.client import InvalidRange, InvalidSession, Prefix, UsageError
 from trilogue.client import rooms as client_rooms
+from trilogue.client.client import parts_of
+
+
+@pytest.fixture
+def pages(monkeypatch):
+    """Counts the pages that the store is asked for, by their sessions."""
+    counts, reading = Counter(), StoreReader.reading
+
+    def counting(store, read, *rest):
+        counts.update(one.session for one in read.wanted) if isinstance(read, wire.Pages) else None
+        return reading(store, read, *rest)
+
+    monkeypatch.setattr(StoreReader, "reading", counting)
+    return counts
 
 
 @in_system
@@ -44,6 +61,78 @@ async def test_only_a_member_who_may_write_watches_presence(system):
 
 
 @in_system
+async def test_an_idle_watcher_gets_only_the_keep_alive_of_any_live_reader(system):
+    await system.client.grant("ann", "room")
+    async with keyed_gateway(system.new_client) as gateway:
+        watch = await begun(member(gateway, "ann")("GET", "presence?session=room&live=sse"))
+        for _ in range(4):
+            before = len(watch.body)
+            await asyncio.sleep(20)  # The JavaScript client waits no longer.
+            assert len(watch.body) > before
+        assert watch.body.partition(b'"connected":[]}\n\n')[2].count(b":\n\n") <= 80 // 15 + 1
+        await watch.leave()
+
+
+@pytest.mark.bounds(watched_members_max=3)
+@in_system
+async def test_the_watched_members_are_bounded_and_each_listing_is_charged(system):
+    for name in "ann", "bob":
+        await asyncio.gather(*(system.client.grant(name, room) for room in "ab"))
+    async with keyed_gateway(system.new_client) as gateway:
+        ann, clock = member(gateway, "ann"), asyncio.get_running_loop().time
+        watch = await begun(ann("GET", "presence?session=a&live=sse"))
+        assert b"connected" in (await ann("GET", "presence?session=a")).body
+        assert b"connected" not in (await ann("GET", "presence?session=b")).body
+        await watch.leave()
+        assert b"connected" in (await ann("GET", "presence?session=b")).body
+        slow, began_s = holder(gateway, "eve", read=["*"], write=["*"], requests_per_s=2), clock()
+        await slow("GET", "presence?" + "&".join(f"session=empty-{k}" for k in range(30)))
+        assert clock() - began_s >= 30 / 2 - system.limits.http_burst_ms / 1000
+
+
+@in_system
+async def test_only_the_first_list_of_members_after_a_takeover_reads_their_sessions(system, pages):
+    client = system.client
+    for name in "ann", "bob":
+        await client.grant(name, "a")
+        await client.read("a", 0, member=name)
+    await system.take_over()
+    assert len(await client.members("a", joined=True)) == 2
+    for name in "bob", "eve":
+        await client.grant(name, "b")
+        await client.set_room("b", muted=True, member=name)
+    pages.clear()
+    assert [(one.name, one.muted) for one in await client.members("b")] == [("bob", True), ("eve", True)]
+    assert not pages
+
+
+@in_system
+async def test_a_new_clients_pages_of_rooms_are_in_order_and_the_first_reads_few_previews(system, pages):
+    client, rng, said = system.client, random.Random(0), {}
+    rooms = [f"room-{k:03}" for k in range(200)]
+    await asyncio.gather(*(client.grant("ann", room) for room in rooms))
+    for order in range(1, 400):
+        room, is_quiet = rng.choice(rooms), rng.random() < 0.3
+        await client.send(room, b"1", sender="bob", headers={"trilogue-quiet": "true"} if is_quiet else None)
+        await asyncio.sleep(0.001)
+        said |= {} if is_quiet else {room: order}
+    ordered = sorted(rooms, key=lambda room: -said.get(room, 0))
+    for room in ordered[::10]:
+        await client.set_room(room, hidden=True, member="ann")
+    await system.take_over()
+    async with system.new_client() as new:
+        pages.clear()
+        await new.rooms("ann", read=[], limit=10)
+        assert 10 <= len(pages.keys() & rooms) <= 32
+    for hidden in False, True:
+        async with system.new_client() as new:
+            listed = []
+            while page := await new.rooms("ann", read=[], limit=7, hidden=hidden, after=listed[-1].cursor if listed else ""):
+                listed += page
+        assert [one.session for one in listed] == [room for room in ordered if (room in ordered[::10]) == hidden]
+
+
+@in_system
 async def test_a_member_who_is_forgotten_while_connected_leaves_no_time_behind(system):
     await system.client.grant("ann", "room")
     async with keyed_gateway(system.new_client) as gateway:
@@ -53,6 +142,21 @@ async def test_a_member_who_is_forgotten_while_connected_leaves_no_time_behind(s
         await stream.leave()
         await asyncio.sleep(10)
     assert [one.last_seen_us for one in await system.client.members("room")] == [None]
+    assert await system.client.history("~read/ann") == []
+
+
+@in_system
+async def test_a_member_who_leaves_while_its_deletion_is_being_stored_leaves_no_time_behind(system):
+    parts = parts_of(system.client)
+    log = (await parts.links.layout()).log_of("~read/ann")
+
+    async def report(is_connected):
+        await parts.links.ask(log, tuple, wire.Present(log, 1, {"ann": is_connected}, None))
+
+    await report(True)
+    await asyncio.sleep(1)
+    await asyncio.gather(parts.mutations.delete_as_forgotten("~read/ann"), report(False))
+    await asyncio.sleep(1)
     assert await system.client.history("~read/ann") == []
 
 

@@ -137,7 +137,7 @@ class List(Request[tuple[SessionInfos, int | None]], tag=113):
 
 
 class Seek(Request[tuple[int, SeqsAtTime]], tag=114):
-    """Returns the log time that `time_us` stands for, and the reply to TIMES."""
+    """Returns the log time that `time_us` stands for, and where that time lies in each session."""
 
     right = Right.READ
     partition: int

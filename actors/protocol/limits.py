@@ -400,7 +400,7 @@ class Limits(FixedLimits):
     settle_ms: int = 1_000  # How long a client waits for an abandoned message's outcome before it raises `GivenUp`.
     # Target size of a submission.
     submit_bytes_max: int = 1 * MIB
-    run_messages_max: int = 4096  # Maximum number of messages in a run.
+    run_messages_max: int = 4096  # Maximum number of messages that are submitted or written together.
     turn_runs_max: int = 4_096  # Maximum number of messages in one submission.
     in_flight_messages_max: int = 16_384  # Maximum number of submitted messages without a response, per partition.
     in_flight_bytes_max: int = 16 * MIB  # Maximum size of the submitted messages without a response, per partition.
@@ -411,7 +411,7 @@ class Limits(FixedLimits):
 
     # Reading
     history_messages_max: int = 10_000  # Maximum number of messages in a page of history.
-    history_bytes_max: int = 4 * MIB  # Target size of a page of history. The last run may exceed it.
+    history_bytes_max: int = 4 * MIB  # Target size of a page of history. Its last messages may exceed it.
     heads_sessions_max: int = 10_000  # Maximum number of sessions in one request for last seqs.
     records_sessions_max: int = 4_096  # Maximum number of sessions in one request or response of a bulk read.
     subscribe_sessions_max: int = 2_000  # Maximum number of sessions in one subscribe request.

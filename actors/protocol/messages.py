@@ -11,6 +11,9 @@ class Message(NamedTuple):
     `edit` is `"replaced"` if the original body was replaced, and `"erased"` if it was erased (`body` is then empty). For an
     unedited message it is `""`.
 
+    `sender_id` and `n` identify the message, so that the system recognizes its retries. Only the numbers of `Client.write`
+    count a sender's messages in the session. Those of `send` and `post` have gaps.
+
     The tuple has these nine fields in every release, so unpacking it is safe. Later additions are attributes outside the tuple.
     """
 

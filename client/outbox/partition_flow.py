@@ -1,8 +1,8 @@
 """Decides which messages to submit to a partition next, and interprets the responses.
 
 Pure: events are method calls that receive `now`, and `PartitionFlow.take` returns what to submit. A flow has the open rows of
-its log, and a `StreamQueue` of parcels for each stream (``parcels``). An outbox in memory seals rows when they are due to be
-submitted, and one with a file when it saves them.
+its log, and for each stream a *lane*, which is a `StreamQueue` of parcels (``parcels``). An outbox in memory seals rows when
+they are due to be submitted, and one with a file when it saves them.
 
 **Order.** A log keeps the order within a stream, because each submission names the number before it. Between streams the flow
 does: a parcel waits while one with lower numbers in another stream has one of its sessions.

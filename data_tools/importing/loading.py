@@ -119,7 +119,7 @@ def has_calls(staging: Staging, session: str) -> bool:
 
 
 def warn_about_workers(staging: Staging, findings: InputFindings, on_step: Callable[[], object]) -> None:
-    """Tell the user what workers will do with the imported calls and messages of handlers (``workers.rules.imports``)."""
+    """Tell the user what workers will do with the imported calls and messages of handlers (``rules.pending_events``)."""
     is_actor = lru_cache(maxsize=ACTORS_CACHED_MAX)(partial(has_calls, staging))
     for session in staging.sessions():
         if session.plan.done < session.last_seq and is_actor(session.name):

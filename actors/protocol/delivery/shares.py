@@ -50,7 +50,7 @@ def unpack_shares(packed: bytes) -> int:
 
 
 def divide(workers: Sequence[str], partition: int, partitions: int = 1, stalled: Collection[int] = ()) -> list[int]:
-    """Return the shares of each worker in one of `partitions` partitions. ``worker_placement`` decides how many they are.
+    """Return the shares of each worker in one of `partitions` partitions.
 
     The workers with the indices `stalled`, which must not be all, get none. They still count for the placement, because other
     partitions may not have noticed the stall. So only their own shares move.

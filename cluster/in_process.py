@@ -101,7 +101,7 @@ def has_exited() -> bool:
 
 
 class ActorThread:
-    """Runs the actor that `create` returns. If the actor exits by itself, `on_exit` is called from another thread.
+    """Runs the actor that `create` returns. If the actor exits on its own, `on_exit` is called from another thread.
 
     `address` resolves once the actor serves, or to the error that prevents it.
     """

@@ -11,7 +11,7 @@
 
 - A record log's `cost_bytes` is the length of its stream. Each `LogKind` has a session of its own.
 - The *journal's* records are opaque entries of the unfinished event. The log ends with the first commit that has no steps.
-- The *timers'* records are [name, `PlacedTimer` or nil]. The log begins with a snapshot in chunks, and begins anew once it is
+- The *timers'* records are [name, `PlacedTimer` or nil]. The log begins with a snapshot in chunks, and begins again once it is
   twice as large as the timers. It ends with the first commit that holds the timers itself.
 - A commit that ends a log lists its chunks as *spent*. Later commits repeat that until a worker has trimmed them.
 """

@@ -96,7 +96,7 @@ class WorkerRunner:
         self._running: dict[str, asyncio.Task[None]] = {}
         self._workers: dict[str, ProbedWorker] = {}
         self._moving = asyncio.Lock()
-        self._retries_us: set[int] = set()  # The virtual times to which the clock will jump by itself.
+        self._retries_us: set[int] = set()  # The virtual times to which the clock will jump automatically.
         loop.blocked_jobs = lambda: len(self.seen.limited_threads) if self.seen.limits_wait_for_clock else 0
 
     # ------------------------------------------------------------------ starting and stopping

@@ -169,7 +169,7 @@ class DiskIndexWriter:
         self._register(new, made, old)
 
     def _merged_items(self, table: BundleTable, old: list[int]) -> Iterator[SortedItems]:
-        """Yield the segments' items in order, a few at a time. Each step reads anew, because a purge may come in between."""
+        """Yield the segments' items in order, a few at a time. Each step reads again, because a purge may come in between."""
         from trilogue.actors.index.columns import SortedItems
 
         after: Position | None = "", 0, 0

@@ -192,7 +192,7 @@ class Authentication:
             self.done.set_result(None)
 
     def fail(self, error: Exception) -> None:
-        """Stop waiting for the peer, and pass `error` to whoever awaits the first handshake."""
+        """Stop waiting for the peer, and pass `error` to the task that awaits the first handshake."""
         self._deadline.cancel()
         if not self.done.done():
             self.done.set_exception(error)

@@ -9,7 +9,7 @@ which a client needs only for mutual TLS.
 - An acceptor first sends a fixed plaintext *preamble*, so that either side can report a mismatch in TLS settings. Neither side
   ever falls back to plaintext.
 - Without a directory, the acceptor shows a certificate that its process has made, and that no authority vouches for. The token
-  does: both proofs of the ``handshake`` cover the certificate's hash (`binding`), as in RFC 5929. Whoever relays a connection
+  does: both proofs of the ``handshake`` cover the certificate's hash (`binding`), as in RFC 5929. A relay in the middle
   must show another certificate, so the proofs fail. Nobody checks such a certificate's name or dates.
 """
 

@@ -11,8 +11,8 @@ even one of the back end whose idempotency key it has repeated.
 - Only the call's message says that. So a call whose message is gone has no owner.
 - All calls of an actor have their events in one session. The records of other calls keep only their first two fields, with
   which a reader searches (``trilogue.commits.event_log``).
-- Whoever may get a call's result may also ask where it stands (``format.handler_sessions``), even without the right to read
-  commits.
+- A client that may get a call's result may also ask for its status (``format.handler_sessions``), even without the right to
+  read commits.
 """
 
 import asyncio

@@ -10,7 +10,7 @@ A call is an ordinary message, so the outbox makes it count exactly once. A time
 - **Bursts.** After very many calls with keys have timed out together, the next such timeouts are postponed. Otherwise the
   repeats could occupy the event loop until they time out again, and leave it no time to send the calls and read their results.
 - **Stalls.** A wait of `call` or `outcome` ends with `CallStalled` once its call has had a stall for `stall_patience_ms`, or at
-  its timeout if the stall `may_end` the call. Other waits go on.
+  its timeout if the stall `may_end` the call. Other waits continue.
 
 Large arguments and results travel in pieces (``large_calls``).
 """

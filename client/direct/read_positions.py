@@ -5,7 +5,7 @@ nor trimmed. Two kinds never count: a *quiet* message, which has the header `QUI
 a *receipt*, which is the body `{"seen": SEQ}` in a session `ROOM/seen`, as the chat page writes it (``page/receipts.js``).
 
 Only a room's newest messages are counted, up to a *depth* that depends on the number of the member's rooms. A count that needs
-more of them is *capped*: it is a lower bound, and says so.
+more of them is *capped*: it is a lower bound, and is marked as one.
 """
 
 import contextlib

@@ -616,7 +616,7 @@ class Outbox:
         """Note that the messages with these ascending numbers are no longer pending."""
 
     def changed(self, ns: Sequence[int]) -> None:
-        """Note that these messages have changed their stream. They must not be submitted before the file says so too."""
+        """Note that these messages have changed their stream. They must not be submitted before the file records that."""
 
     def keep(self, stream: Stream, columns: SealedRows) -> None:
         """Leave these messages, which are about to fail, to a next process. It may have another token or another system."""

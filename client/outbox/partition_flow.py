@@ -19,7 +19,7 @@ ack, or later while acks are slow (``timing.failure_detector``).
 **Conflicts.** A log may report that it will never store a message in its stream, as with a copy of an outbox file. The stream
 then gets no new messages, and that one moves to the stream's successor. It keeps its number, and so its place in the order.
 
-**Losses.** If a log lacks a number that it has acked, the flow stops. After a restore from a backup it goes on instead, and
+**Losses.** If a log lacks a number that it has acked, the flow stops. After a restore from a backup it continues instead, and
 fails the messages that have waiters, so that the program learns of the loss. Those of a previous process have no waiter who
 could send them again, so they are stored.
 """

@@ -220,7 +220,7 @@ class _Search:
 
     address: str
     is_unknown_to_ray: bool = False
-    is_stopped: bool = False  # True once a former SessionActor is gone for good.
+    is_stopped: bool = False  # True once a former SessionActor is permanently gone.
     has_news: asyncio.Event = field(default_factory=asyncio.Event)
 
 

@@ -9,7 +9,7 @@ It gets each store's frames in index order, and checks that:
   message and has the same body, as far as compaction has left the key and the digest. A deletion frees its keys, and may itself
   be folded: a fold of the key's first message then stands for it.
 - Trimmed messages, of which a store keeps only the numbers, are covered by a trim record. Omitted records are covered by a fold
-  (``protocol.format.folds``). Either may come after the checked frames, because a running system goes on. So once a frame has
+  (``protocol.format.folds``). Either may come after the checked frames, because the system keeps running. So once a frame has
   omitted records, seq 9 after seq 3 is a problem only if no fold turns up for 4 to 8.
 - A session's folds follow each other without a gap, and agree with those that they supersede, and with each sender's first run.
 

@@ -32,7 +32,7 @@ NOT_CONTINUABLE: Final = b""
 class Choice(IntEnum):
     """The values are stored."""
 
-    ANYWAY = 1  # The call goes on with its journal. If a recorded failure ends it, that request runs again.
+    ANYWAY = 1  # The call resumes with its journal. If a recorded failure ends it, that request runs again.
     AFRESH = 2  # The call's children are stopped. It then runs without its journal, under a new key.
 
 

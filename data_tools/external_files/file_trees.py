@@ -5,8 +5,9 @@ a killed process leaves nothing behind. Where that is impossible (object stores,
 `_writing-…` and then renamed. A URL may contain credentials, so all output uses `FileTree.name`, which hides them.
 
 An object store's files pass through a local copy, so that a failed transfer can be repeated. A request that fails for a passing
-reason is repeated for `OUTAGE_S`, and standard error says so. A store that has never responded is probably misnamed, so it gets
-only `FIRST_RESPONSE_S`. Arrow's calls cannot be interrupted, so each runs in a thread of its own, which a stop signal abandons.
+reason is repeated for `OUTAGE_S`, and noted on standard error. A store that has never responded is probably misnamed, so it
+gets only `FIRST_RESPONSE_S`. Arrow's calls cannot be interrupted, so each runs in a thread of its own, which a stop signal
+abandons.
 """
 
 import asyncio

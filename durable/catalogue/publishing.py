@@ -6,7 +6,7 @@
 - A new version of the catalogue is stored with a conditional write. So concurrent workers cannot overwrite each other's
   entries, or reserve the same name. Older versions are trimmed.
 - Each partition gets a copy of the class names, by which its SessionActor recognizes actors. The copy also has each as
-  `GROUP/CLASS`, by which a store finds an actor's commits. Whoever has written a copy checks it against the catalogue again, so
+  `GROUP/CLASS`, by which a store finds an actor's commits. A copy's writer then checks it against the catalogue again, so
   an outdated copy does not stay.
 """
 

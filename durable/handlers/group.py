@@ -33,7 +33,8 @@ Function = Callable[[Event, Context], Awaitable[None] | None]
 def is_context(cls: type, function: Callable[..., Any], parameter: inspect.Parameter) -> bool | None:
     """Whether a parameter is declared as `Context`, or is named `ctx` and has no other type.
 
-    Return None if only its name or its hint's name says so, because the hint cannot be resolved yet, or only by type checkers.
+    Return None if only its name or its hint's name suggests it, because the hint cannot be resolved yet, or only by type
+    checkers.
     """
     hint = parameter.annotation
     if hint is inspect.Parameter.empty or hint is Any:

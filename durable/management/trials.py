@@ -1,7 +1,7 @@
 """Tries this program's code on one unfinished event, and finds out whether a worker would park it.
 
 - A *trial* is the worker's own attempt at the event, on a host that only reads. It passes once the attempt asks that host to
-  run a step, to send a call or to go on waiting, because the replay has been judged by then.
+  run a step, to send a call or to keep waiting, because the replay has been judged by then.
 - An event without a journal is only decoded, with its state. Its method does not run, because that may act without steps.
 - If the attempt fails, the worker's own rules say whether its last retry would park the session.
 """

@@ -27,7 +27,7 @@ GAP_S_MAX: Final = 0.005
 
 
 class LastAck:
-    """The last commit of one attempt. Ages use the wall clock, because a monotonic one can stand still while a machine does."""
+    """The last commit of one attempt. Ages use the wall clock, because a monotonic one can stop while a machine sleeps."""
 
     _begun_us = -math.inf
     _doubts = 0

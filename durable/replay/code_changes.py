@@ -3,7 +3,7 @@
 **A patch** is answered once for each call and name. In `if ctx.patched("tax"): await add_tax()`, a call that had passed that
 point before the deploy gets False, and any other gets True.
 
-- An attempt has passed the point if the journal goes on, or if the call was suspended there.
+- An attempt has passed the point if the journal continues, or if the call was suspended there.
 - An attempt that has died may have begun work that the journal lacks, and the new branch could repeat that work under another
   key. So the answer is false at the journal's end too, unless that attempt's code had the patch. The *stamp* of the functions
   that ask for patches shows that, and is recorded before any work.

@@ -4,7 +4,7 @@
 arguments by digests. So `gather(bank.pay(1), bank.pay(2))` gets the right results even if a replay makes the calls in the other
 order.
 
-- A request takes the record with its name, or else the first one with equal arguments. Each is taken once, and for good.
+- A request takes the record with its name, or else the first one with equal arguments. Each is taken once, permanently.
 - It takes the record of its own branch at once. Any other must wait until the replay cannot proceed without it, because the
   record's own branch may yet come. That covers pools, which move work between branches, and names that a deploy has added.
 - If no record has its arguments, and the replay is stalled, the request *replaces* one with its target. This is a difference

@@ -6,7 +6,7 @@ and the end of the call.
 
 - An *operation* is a call, a one-way send that has left, a wait, or a step that has a result or a recorded failure. An
   unfinished step is one only if it began while the method handled an error, because it may have undone earlier work.
-- A replay goes on after a difference, as far as it can without new work, so that the reason names all that it can see.
+- A replay continues after a difference, as far as it can without new work, so that the reason names all that it can see.
 - Work that ``stalls`` inserts need not wait for the operations that lie beyond it.
 - Other modules add *doubts* about records, such as a failed call whose journal has expired.
 - *Open choice.* An operator's choice to go on anyway is *open* until a replay is complete. The differences that this finds are

@@ -1,7 +1,7 @@
 """Gives an attempt's branches their outcomes one at a time, in the order of the journal.
 
-Say two tasks race, and the step of the second has won. In a replay both results are there at once, so the first task would win.
-It therefore gets its result only after the second task has got its own, and has reacted.
+Say two tasks race, and the step of the second has won. In a replay both results are available at once, so the first task would
+win. It therefore gets its result only after the second task has got its own, and has reacted.
 
 - The *line* has the journal's ordered entries, followed by this attempt's outcomes. Its first entry passes once the branches
   have reacted to the one before. An outcome passes when its request waits for it, and a request when it is made again.

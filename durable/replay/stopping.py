@@ -58,7 +58,7 @@ class Compensation:
     def __init__(self, attempt: Attempt) -> None:
         self._attempt = attempt
         self._ticks = attempt.branches.ticks  # The rules apply to the branches that are older than the stop.
-        self._waived: set[asyncio.Task[Any]] = set()  # The operator has chosen to go on without them.
+        self._waived: set[asyncio.Task[Any]] = set()  # The operator has chosen to continue without them.
         self._gone_on: set[Branch] = set()
         branches = attempt.branches.by_task.values()
         self._shielded = {task for one in branches for task in shielded_by(awaited_by(one))}

@@ -1,4 +1,4 @@
-"""Ends the tasks that a branch has left behind, before that branch goes on.
+"""Ends the tasks that a branch has left behind, before that branch continues.
 
 - A task that was cancelled within a request stays there until its child or its thread has ended. New work of the branch that
   has created the task waits for that, even if the branch has not awaited the task.

@@ -7,7 +7,7 @@
   first leaves a queue's signal to the next one.
 - A signal whose value does not fit the wait's type is refused, and the wait continues. A received value stays as it is.
 - The attempt can be suspended once each branch is *idle*: it is in a wait, or waits for other branches, and nothing has woken
-  or cancelled it, or is on its way to do so. The branches then raise `Superseded`.
+  or cancelled it, or is about to. The branches then raise `Superseded`.
 - It is a mistake to wait while a one-way send is pending, because that leaves only when the event ends. But if the journal
   shows that the event has already waited like that, it continues, since its past could not be replayed otherwise.
 """

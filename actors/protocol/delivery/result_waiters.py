@@ -18,7 +18,7 @@ Pure. A *source* is a client's connection.
   or has written the next commit. A caller that has such a result therefore finds the actor's idempotency keys free.
 - **Cancellations.** A wait ends as soon as a commit lists its call as cancelled on request, even if the actor is parked at an
   earlier call.
-- **Stalls.** A waiter is told when its call gets or loses a `Stall`, and goes on waiting. A source that asks again is told
+- **Stalls.** A waiter is told when its call gets or loses a `Stall`, and keeps waiting. A source that asks again is told
   again.
 """
 

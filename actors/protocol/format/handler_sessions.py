@@ -278,7 +278,7 @@ def archived_results(body: bytes) -> Results:
 
 
 class Standing(NamedTuple):
-    """A call's status or `ENDED`, what it waits for, and when it continues by itself, or 0."""
+    """A call's status or `ENDED`, what it waits for, and when it continues automatically, or 0."""
 
     status: str
     waits_for: Sequence[str] = ()

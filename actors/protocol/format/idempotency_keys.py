@@ -14,8 +14,8 @@
   (``index.call_keys``), so a call's key counts as expired only after a lookup.
 
 The key of a *late* call counts from the call's end also after its commit is gone. A call is late if it ends more than
-`Limits.late_call_us` after it was stored, or if its stored time is unknown to whoever ends it. Each commit lists the recent
-ones in a few ranges of seqs. A range may include calls that were not late.
+`Limits.late_call_us` after it was stored, or if its stored time is unknown to the writer that ends it. Each commit lists the
+recent ones in a few ranges of seqs. A range may include calls that were not late.
 """
 
 from collections.abc import Sequence

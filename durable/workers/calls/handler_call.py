@@ -17,8 +17,8 @@ A *handler call* runs a handler on one timer, or on the pending messages in orde
   await its calls again, those are stopped, and must end too.
 - An event is *stopped* if its handler has got a stop, and raises `CancelledError`. It may also return, or fail as usual. It
   fails too if a branch has ended with the error of a request after the stop, and nothing has awaited that branch.
-- If this code cannot continue an event that has begun, the event is parked with its journal, whoever waits for it. So is a
-  stopped event that cannot finish its compensation.
+- If this code cannot continue an event that has begun, the event is parked with its journal, even if a caller waits for it.
+  So is a stopped event that cannot finish its compensation.
 - *Unreadable events.* An event that has not begun waits for other code too, if this code cannot read it or its state. But a
   client that waits, or that is restricted, gets the error instead, because it must not be able to park the session.
 """

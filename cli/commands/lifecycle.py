@@ -14,15 +14,16 @@ from trilogue.actors.protocol.limits import WORKERS_MAX
 from trilogue.cli.commands.options import Address, Commands, Data, Json, flag, named_path, option, seconds_option
 from trilogue.cli.commands.output import end_with, print_lines, step_progress
 from trilogue.client.paths import absolute_data_path
-from trilogue.cluster.config.settings import option_text, settings_of
+from trilogue.cluster.config.settings import Settings, option_text, settings_of
 from trilogue.cluster.file_owners import refuse_root
 from trilogue.cluster.files import data_run_file, read_record
 from trilogue.cluster.running.locate import LocatedSystem, locate
 from trilogue.cluster.terminal import reporting_interruption, run, shell_command_line, warn, write_lines
 
 if TYPE_CHECKING:
-    from trilogue.cli.operations.remembered_apps import AppChanges
+    from trilogue.cli.operations.remembered_apps import AppChanges, AppRequest
     from trilogue.cli.operations.up_down import UpResult
+    from trilogue.gateway.serving.standalone import GatewayOptions
 
 app = Commands()
 
@@ -183,7 +184,7 @@ def up(
     data_moved: DataMoved = False,
     forget_app: ForgottenApps = None,
 ) -> None:
-    from trilogue.cli.operations import gateway_launcher, project_records, ray_move, remembered_apps, up_down
+    from trilogue.cli.operations import gateway_launcher, project_records, remembered_apps
 
     if store and stores not in (None, len(store)):
         raise UsageError(f"--stores {stores} and {counted(len(store), '--store option')} disagree: omit --stores")
@@ -212,6 +213,24 @@ def up(
         keep=keep or None,
         expire_restored=expire_restored,
     )
+    result, changes = _start(settings, ray_address, apps, bool(http), options, timeout, move=move)
+    links = gateway_launcher.sign_in_lines(result.http, options, result.run.token()) if options and not json else []
+    end_with(result.report | changes.report, json, lambda _: _print_started(result, changes, links))
+
+
+def _start(
+    settings: Settings,
+    ray_address: str | None,
+    apps: AppRequest,
+    replaces_gateway: bool,
+    options: GatewayOptions | None,
+    timeout: float,
+    *,
+    move: bool,
+) -> tuple[UpResult, AppChanges]:
+    """Start, change or move the system, then its gateway and its apps. Without `options`, no gateway replaces the old one."""
+    from trilogue.cli.operations import gateway_launcher, ray_move, remembered_apps, up_down
+
     refuse_root(settings.data)
     state_left = partial(_state_left, settings.data, move)
     with (
@@ -223,7 +242,7 @@ def up(
         moved = ray_move.move_actors_and_gateways(settings, ray_address, apps, timeout, progress) if move else None
         result = up_down.up(settings, ray_address, timeout, progress)
         with up_down.reporting_applied_changes(result):
-            if http:
+            if replaces_gateway:
                 if options is not None and (dropped := gateway_launcher.dropped_options(result.run.data, options)):
                     text = f"--http replaces all options of the gateway, which now runs without its former {', '.join(dropped)}"
                     warn(text)
@@ -233,8 +252,7 @@ def up(
             if moved is not None:
                 result = result._replace(changed=result.changed | ray_move.finish(moved, timeout, progress))
     _warn_of(result, is_on_new_ray=ray_address is not None and not has_workers)
-    links = gateway_launcher.sign_in_lines(result.http, options, result.run.token()) if options and not json else []
-    end_with(result.report | changes.report, json, lambda _: _print_started(result, changes, links))
+    return result, changes
 
 
 def _state_left(data: Path, is_moving: bool) -> str:

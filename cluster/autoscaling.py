@@ -285,7 +285,7 @@ def marked_for_start(settings: Settings, nodes: Sequence[RayNode]) -> list[RayNo
     return marked(nodes, scaling)
 
 
-def warn_of_autoscaler(settings: Settings, record: ClusterRecord, hosts: dict[str, str], nodes: Sequence[RayNode]) -> None:
+def warn_of_autoscaler(record: ClusterRecord, hosts: dict[str, str], nodes: Sequence[RayNode]) -> None:
     """Warn if the user must choose the lasting nodes: the copies share a machine, or stores keep releasable nodes alive."""
     if record.on or not (scaling := scaling_of(nodes)).releases:
         return

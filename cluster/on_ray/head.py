@@ -52,7 +52,6 @@ from trilogue.cluster.terminal import one_line
 HEAD_PORTS: Final = range(6400, 8200)
 """Ports for our Ray head. They avoid 8265 (which Ray always reserves), Ray's worker ports 10002-19999, and ephemeral ports."""
 PRESTARTED_WORKERS_MAX: Final = 8
-OBJECT_STORE_BYTES: Final = 78_643_200  # Ray's minimum, for nodes that run nothing but trilogue.
 TEMP_DIR_BYTES_MAX: Final = 43
 """Socket paths are limited to 107 bytes. Ray's longest is
 TEMP_DIR/session_2026-12-17_18-41-19_123456_1234567/sockets/plasma_store."""

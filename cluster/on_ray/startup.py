@@ -385,7 +385,7 @@ def _desired(settings: Settings, run_files: tuple[str, ...], started_by: str) ->
         hosts = plan(record, nodes, here, find_stores(record, settings.data, nodes))
         check_on(record, hosts, nodes)
         _warn_of_shared_fates(record, settings.data, hosts, nodes)
-        warn_of_autoscaler(settings, record, hosts, nodes)
+        warn_of_autoscaler(record, hosts, nodes)
         host, first = listening(settings.listen, len({here.host, *hosts.values()}), here.host)
         if record.tls:
             on_all(others(record._replace(places=files.Places(hosts, {})), nodes), check_tls, record)

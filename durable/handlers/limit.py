@@ -407,7 +407,7 @@ def _waiting_within(blocks: Sequence[LimitBlock]) -> Iterator[None]:
     for one in blocks:
         one.hold.lift()
     try:
-        with counted_by_timeouts(waits=1):
+        with counted_by_timeouts():
             yield
     finally:
         for one in blocks:

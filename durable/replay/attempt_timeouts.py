@@ -83,16 +83,16 @@ def enclosing_timeouts() -> tuple[AttemptTimeout, ...]:
 
 
 @contextlib.contextmanager
-def counted_by_timeouts(*, waits: int) -> Iterator[None]:
+def counted_by_timeouts() -> Iterator[None]:
     """Tell the timeouts that apply to the running code that it waits during the block."""
     timeouts = _enclosing.get()
     for one in timeouts:
-        one.count(waits, 0)
+        one.count(1, 0)
     try:
         yield
     finally:
         for one in timeouts:
-            one.count(-waits, 0)
+            one.count(-1, 0)
 
 
 class TimeoutHold:

@@ -170,7 +170,7 @@ class HandOvers:
         """Leave work to the next worker. Ignore cancellations, because a deploy must not make the call's timeouts expire."""
         one.machine.work_left(is_step=is_step)
         self._loop.call_soon(self.complete, one)
-        with counted_by_timeouts(waits=1):
+        with counted_by_timeouts():
             await self._table.await_report(one)
         raise asyncio.CancelledError
 
@@ -262,7 +262,7 @@ class CallWaits:
         if one.places.settled is not one.machine.stage:
             await one.places.settle()
         while self._host.holds.noticed and one.call.is_held:
-            with counted_by_timeouts(waits=1):
+            with counted_by_timeouts():
                 async with self.queued(one.call.handled):
                     await one.call.await_hold()
         if self._hand_overs.is_leaving and step.outer is None:

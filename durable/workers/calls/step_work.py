@@ -250,7 +250,7 @@ class StepWork:
         assert cap is not None
         try:
             if not cap.pool.request(ticket):
-                with counted_by_timeouts(waits=1):
+                with counted_by_timeouts():
                     async with self._calls.waits.queued(handled):
                         await cap.wait(ticket)
             return await self._in_thread(handled, step, function)
@@ -266,7 +266,7 @@ class StepWork:
         ticket = self._tickets[step] = PlaceTicket(self._calls.path_of(handled))
         try:
             if not places.pool.request(ticket):
-                with counted_by_timeouts(waits=1):
+                with counted_by_timeouts():
                     async with self._calls.waits.queued(handled):
                         await places.wait(ticket)
                         while (held := self._calls.held_call(handled)) is not None:

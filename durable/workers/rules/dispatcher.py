@@ -1061,7 +1061,7 @@ class Dispatcher:
             handled.commit = commit.with_seqs(handled.first_seqs)
             handled.first_seqs = {}
         if handled.refused:
-            self.failed_calls.after_refusal(write, outcome, self.now_us)
+            self.failed_calls.after_refusal(write, self.now_us)
         self._advance(handled)
 
 

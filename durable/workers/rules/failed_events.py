@@ -11,7 +11,6 @@ from trilogue.actors.protocol.format.handler_sessions import Results
 from trilogue.actors.protocol.format.headers import Content, unpack_headers
 from trilogue.actors.protocol.ids import is_handler_id, sender_of
 from trilogue.actors.protocol.limits import Limits
-from trilogue.actors.protocol.sequencing.conditional_writes import RunOutcome
 from trilogue.actors.protocol.timing.backoff import retry_after_s
 from trilogue.commits.calls.call_messages import StoredEvent
 from trilogue.commits.calls.continuations import continuable, continuation_of
@@ -181,8 +180,8 @@ class Failures:
         kind = handled.handler.pattern, note.method if ended.is_known_method else "", note.error_type
         return not note.is_refusal or note.continuation.has_journal or self._refusals.admits(kind, now_us)
 
-    def after_refusal(self, last_send: SendEffect, outcome: RunOutcome, now_us: int) -> NextCommit | None:
-        """Retry a commit's refused sends after a delay, or park the session. `last_send` was the last to get its `outcome`."""
+    def after_refusal(self, last_send: SendEffect, now_us: int) -> NextCommit | None:
+        """Retry a commit's refused sends after a delay, or park the session. `last_send` was the last to get its outcome."""
         handled, commit = last_send.handled, last_send.handled.commit
         assert commit is not None
         handled.tries += 1
@@ -258,8 +257,8 @@ class FailedCalls:
     def after_deaths(self, effect: CallHandlerEffect, now_us: int) -> None:
         self._follow(effect.handled, self._failures.after_deaths(effect, now_us))
 
-    def after_refusal(self, last_send: SendEffect, outcome: RunOutcome, now_us: int) -> None:
-        if following := self._failures.after_refusal(last_send, outcome, now_us):
+    def after_refusal(self, last_send: SendEffect, now_us: int) -> None:
+        if following := self._failures.after_refusal(last_send, now_us):
             self._follow(last_send.handled, following)
 
     def _follow(self, handled: HandledSession, following: NextCommit) -> None:

@@ -15,12 +15,13 @@ from typing import Any
 
 import psutil
 
+from local_system.machines import OBJECT_STORE_BYTES
 from local_system.system import COMMAND_TIMEOUT_S, UP_TIMEOUT_S, LocalSystem
 from local_system.waiting import eventually
 from trilogue.actors.protocol.errors import LaunchError
 from trilogue.client.connection.discovery import RAY_NAMESPACE
 from trilogue.cluster import launch
-from trilogue.cluster.on_ray.head import OBJECT_STORE_BYTES, ensure_ray_token, environment_of, head_environment, short_temp_dir
+from trilogue.cluster.on_ray.head import ensure_ray_token, environment_of, head_environment, short_temp_dir
 from trilogue.cluster.on_ray.ray_start import with_chosen_agent_ports, without_unused_processes
 
 UP = "up"

@@ -94,10 +94,10 @@ def test_version_1_of_the_autoscaler_is_noticed_although_it_names_no_groups(clus
     assert homes(RECORD, autoscaling.scaling_of(nodes), nodes) == expected
 
 
-def test_a_silent_head_is_named_in_the_warning_and_asked_again(cluster, monkeypatch, tmp_path):
+def test_a_silent_head_is_named_in_the_warning_and_asked_again(cluster, monkeypatch):
     cluster(LaunchError("late"))
     with pytest.warns(SettingsWarning, match="does not tell whether it has an autoscaler.*share 1 machine"):
-        autoscaling.warn_of_autoscaler(settings_of(data=tmp_path), RECORD, {"store-1": "head"}, NODES)
+        autoscaling.warn_of_autoscaler(RECORD, {"store-1": "head"}, NODES)
     monkeypatch.setattr(autoscaling, "_ask_head", lambda: ("", [None]))
     later_s = time.monotonic() + autoscaling.DOUBT_S_MAX + 1
     monkeypatch.setattr(autoscaling, "time", SimpleNamespace(monotonic=lambda: later_s))

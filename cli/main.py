@@ -24,15 +24,8 @@ from typer.models import CommandInfo
 from trilogue.actors.printable import printable_block, printable_text
 from trilogue.actors.protocol.errors import TrilogueError, UsageError
 from trilogue.cli.commands.output import FAILURE, SUCCESS, USAGE_ERROR
-from trilogue.cluster.terminal import (
-    INTERRUPTED,
-    Interrupted,
-    SettingsWarning,
-    prepare_streams,
-    silence,
-    stop_once,
-    write_lines,
-)
+from trilogue.cluster import terminal
+from trilogue.cluster.terminal import Interrupted, SettingsWarning, stop_once
 from trilogue.data_tools.external_files.urls import without_secrets
 
 
@@ -167,15 +160,15 @@ def root(context: typer.Context, version: Annotated[bool, typer.Option("--versio
     if version:
         from importlib.metadata import version as version_of
 
-        write_lines(f"trilogue {version_of('trilogue')}")
+        terminal.write_lines(f"trilogue {version_of('trilogue')}")
         raise typer.Exit(SUCCESS)
     if context.invoked_subcommand is None:
-        write_lines(*context.get_help().split("\n"))
+        terminal.write_lines(*context.get_help().split("\n"))
         raise typer.Exit(USAGE_ERROR)
 
 
 def main() -> None:
-    prepare_streams()
+    terminal.prepare_streams()
     stop_once()
     try:
         # Loading creates many lasting objects, and little garbage. Scanning them would add a quarter to its time.
@@ -185,7 +178,7 @@ def main() -> None:
         gc.enable()
         sys.exit(_run(app, sys.argv[1:]))
     except Exception:  # Python would print the traceback without escapes.
-        write_lines(*printable_block(traceback.format_exc().rstrip()).split("\n"), stderr=True)
+        terminal.write_lines(*printable_block(traceback.format_exc().rstrip()).split("\n"), stderr=True)
         sys.exit(FAILURE)
 
 
@@ -202,16 +195,16 @@ def _run(app: typer.Typer, arguments: list[str]) -> int:
             code = app(arguments, prog_name="trilogue", standalone_mode=False)
         sys.stdout.flush()
         # The option parser turns Ctrl-C into this exit code, and prints nothing.
-        return _print_error("interrupted", INTERRUPTED) if code == INTERRUPTED else int(code or SUCCESS)
+        return _print_error("interrupted", terminal.INTERRUPTED) if code == terminal.INTERRUPTED else int(code or SUCCESS)
     except Interrupted as stopped:
-        return _print_error(stopped, INTERRUPTED)
+        return _print_error(stopped, terminal.INTERRUPTED)
     except TrilogueError as error:
         return _print_error(error, USAGE_ERROR if isinstance(error, UsageError) else FAILURE)
     except KeyboardInterrupt, typer.Abort:
-        return _print_error("interrupted", INTERRUPTED)
+        return _print_error("interrupted", terminal.INTERRUPTED)
     except BrokenPipeError:
         # The output pipe is closed, so prevent Python from flushing the buffered output at exit.
-        silence(sys.stdout)
+        terminal.silence(sys.stdout)
         return SUCCESS
     except OSError as error:
         return _print_error(f"{error.filename}: {error.strerror}" if error.filename else str(error.strerror or error), FAILURE)
@@ -229,7 +222,7 @@ def _settings_warnings_as_lines() -> Iterator[None]:
             show_other(printable_text(str(message)), category, *details, **named)
         elif str(message) not in shown:
             shown.add(str(message))
-            write_lines(f"warning: {message}", stderr=True)
+            terminal.write_lines(f"warning: {message}", stderr=True)
 
     with warnings.catch_warnings():
         warnings.simplefilter("always", SettingsWarning)
@@ -289,7 +282,7 @@ def __getattr__(name: str) -> typer.Typer:
 
 def _print_error(what: object, code: int) -> int:
     line = " ".join(filter(None, map(str.strip, str(what).splitlines()))) or type(what).__name__
-    write_lines(f"trilogue: {without_secrets(line)}", stderr=True)
+    terminal.write_lines(f"trilogue: {without_secrets(line)}", stderr=True)
     return code
 
 
@@ -301,7 +294,7 @@ def _print_usage_error(error: Exception) -> int:
         sys.excepthook = sys.__excepthook__
         raise error
     if type(error).__name__ == "NoArgsIsHelpError":
-        write_lines(*message().split("\n"))
+        terminal.write_lines(*message().split("\n"))
         return USAGE_ERROR
     context: Any = getattr(error, "ctx", None)
     hint = f"; see `{context.command_path} --help`" if context is not None else ""

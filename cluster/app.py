@@ -17,9 +17,8 @@ from trilogue.actors.protocol.limits import WORKERS_MAX
 from trilogue.actors.protocol.messages import Ack
 from trilogue.actors.protocol.plain_numbers import plain_number
 from trilogue.actors.runtime.process import rare_collections
-from trilogue.client import Client, SyncClient
+from trilogue.client import Client, SyncClient, sync
 from trilogue.client.connection.queries import SEQ_MAX, check_count
-from trilogue.client.sync import with_client
 from trilogue.cluster.reloading import actors_started, lasting_group, thread_started
 from trilogue.cluster.steps.ray_steps import own_ray_work
 from trilogue.commits.calls.continuations import choice_of
@@ -28,9 +27,7 @@ from trilogue.durable.handlers.actor_classes import add_actor_class
 from trilogue.durable.handlers.group import Function, Group
 from trilogue.durable.handlers.limit import Limit, limit_settings
 from trilogue.durable.management import deploy_check, listing, operator_commands, rebuilding
-from trilogue.durable.management.deploy_check import CheckReport
 from trilogue.durable.management.failed_calls import selected_calls
-from trilogue.durable.management.rebuilding import RebuildReport
 from trilogue.durable.management.resuming import Included, resume_all
 from trilogue.durable.management.unfinished_calls import CallQuery, UnfinishedCall, classes_of
 from trilogue.durable.retries import DEFAULT_RETRY, RetryPolicy
@@ -365,10 +362,10 @@ class App:
         return _call_with(client, partial(resume_all, classes=classes, calls=calls, included=included, choice=choice))
 
     @overload
-    def check(self, client: Client, *, anyway: Sequence[str] = ()) -> Coroutine[Any, Any, CheckReport]: ...
+    def check(self, client: Client, *, anyway: Sequence[str] = ()) -> Coroutine[Any, Any, deploy_check.CheckReport]: ...
 
     @overload
-    def check(self, client: SyncClient, *, anyway: Sequence[str] = ()) -> CheckReport: ...
+    def check(self, client: SyncClient, *, anyway: Sequence[str] = ()) -> deploy_check.CheckReport: ...
 
     def check(self, client: Client | SyncClient, *, anyway: Sequence[str] = ()) -> Any:
         """Report which unfinished calls would park if this program's code were deployed. With a `Client`, await it.
@@ -416,10 +413,10 @@ class App:
         return read(client) if isinstance(client, Client) else _iterate_with(client, read)
 
     @overload
-    def rebuild(self, client: Client, of: type | str) -> Coroutine[Any, Any, RebuildReport]: ...
+    def rebuild(self, client: Client, of: type | str) -> Coroutine[Any, Any, rebuilding.RebuildReport]: ...
 
     @overload
-    def rebuild(self, client: SyncClient, of: type | str) -> RebuildReport: ...
+    def rebuild(self, client: SyncClient, of: type | str) -> rebuilding.RebuildReport: ...
 
     def rebuild(self, client: Client | SyncClient, of: type | str) -> Any:
         """Replace states by replaying their stored messages through this program's code. With a `Client`, await it.
@@ -437,7 +434,7 @@ class App:
 
 
 def _call_with(client: Client | SyncClient, work: Callable[[Client], Coroutine[Any, Any, Any]]) -> Any:
-    return work(client) if isinstance(client, Client) else with_client(client, work)
+    return work(client) if isinstance(client, Client) else sync.with_client(client, work)
 
 
 def _iterate_with[Item](client: SyncClient, start: Callable[[Client], AsyncGenerator[Item]]) -> Iterator[Item]:
@@ -448,7 +445,7 @@ def _iterate_with[Item](client: SyncClient, start: Callable[[Client], AsyncGener
         items = items or start(inner)
         return await anext(items, None)
 
-    while (item := with_client(client, following)) is not None:
+    while (item := sync.with_client(client, following)) is not None:
         yield item
 
 

@@ -49,7 +49,6 @@ from trilogue.actors.runtime import system_calls
 from trilogue.actors.runtime.clocks import wall_us
 from trilogue.actors.runtime.locks import holder_of, lock_directory
 from trilogue.actors.runtime.private_files import create_folder, private
-from trilogue.actors.runtime.system_calls import sync_path
 from trilogue.actors.text_files import TextFileError, read_text
 from trilogue.client.connection.discovery import SUPERVISORS, namespace_of
 from trilogue.client.connection.projects import all_projects, default_run_file, enclosing
@@ -565,7 +564,7 @@ def write_whole(path: Path, content: bytes, *, keeps_owner: bool = False, is_pub
         except BaseException:
             temporary.unlink(missing_ok=True)
             raise
-        sync_path(path.parent)
+        system_calls.sync_path(path.parent)
     except OSError as error:
         advice = "free some space or inodes there" if error.errno in NO_SPACE else f"make {path.parent} writable"
         raise DirectoryUnusable(f"cannot write {path}: {error.strerror}; {advice}") from None

@@ -22,14 +22,13 @@ from weakref import WeakSet
 
 from trilogue.actors.net.connection import Connection
 from trilogue.actors.protocol.errors import DataError, InvalidSettings, LaunchError, SettingsDiffer, Unavailable
+from trilogue.actors.runtime import private_files, process
 from trilogue.actors.runtime.event_log import Event, EventLog
 from trilogue.actors.runtime.loop_thread import LoopThread, run_inline
-from trilogue.actors.runtime.private_files import create_folder
-from trilogue.actors.runtime.process import embed
 from trilogue.actors.session.actor import SessionActor
 from trilogue.actors.store.actor import StoreActor
 from trilogue.client.connection.discovery import run_file
-from trilogue.cluster import files
+from trilogue.cluster import files, restoring
 from trilogue.cluster.config.addresses import choose_ports, listening, outward_address
 from trilogue.cluster.config.placement import own_directory
 from trilogue.cluster.config.settings import ANY_HOST, LOOPBACK, Settings, open_data
@@ -37,7 +36,6 @@ from trilogue.cluster.control.state import session_config, store_config
 from trilogue.cluster.control.supervisor import Supervisor
 from trilogue.cluster.files import SUPERVISOR, ClusterRecord, Desired, Places, RayRun, RunFile, store_names
 from trilogue.cluster.machines import System, keep, stores_in
-from trilogue.cluster.restoring import copy_restored_store, remove_restored_store
 from trilogue.cluster.running.outside_stores import check_new_servers
 from trilogue.cluster.starting import credentials_for, record_start, wait_for_partitions
 
@@ -113,7 +111,7 @@ class ActorThread:
         self._on_exit = on_exit
         self._loop = _Loop()
         self._closing = threading.Lock()
-        self._thread = LoopThread(f"trilogue-{name}", self._loop, lambda: embed(self._exit))
+        self._thread = LoopThread(f"trilogue-{name}", self._loop, lambda: process.embed(self._exit))
         self.address: Future[str] = self._thread.submit(self._start(create))
         self.submit = self._thread.submit
 
@@ -173,7 +171,7 @@ def embedded_logs(data: str, system: str) -> Iterator[None]:
     """Write the actors' events to DATA/logs during the block."""
     directory = Path(data, "logs")
     with contextlib.suppress(OSError):
-        create_folder(directory, parents=False)
+        private_files.create_folder(directory, parents=False)
     log, loggers = _QuietLog(directory, system), [*map(logging.getLogger, LOGGERS)]
     for logger in loggers:
         logger.addHandler(log)
@@ -340,10 +338,10 @@ def _desired(settings: Settings) -> Desired:
     credentials = credentials_for(record)
     check_new_servers(record, settings.data)
     if is_from_backup := record.is_from_backup:
-        copy_restored_store(str(settings.data), record, credentials, settings.allow_tmpfs)
+        restoring.copy_restored_store(str(settings.data), record, credentials, settings.allow_tmpfs)
     record = record_start(settings, record, hosts_of(record), host, first)
     if is_from_backup:
-        remove_restored_store(str(settings.data), record)
+        restoring.remove_restored_store(str(settings.data), record)
     run_files = tuple(str(path) for path in (files.data_run_file(settings.data), run_file()) if path is not None)
     host = outward_address() if host in ANY_HOST else host
     return Desired(record, str(settings.data), token, host, run_files, "launch", settings.allow_tmpfs, credentials)

@@ -37,24 +37,10 @@ from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.runtime.private_files import create_file
 from trilogue.actors.text_files import read_text
 from trilogue.client.connection.ray_calls import call_ray
-from trilogue.cluster import restoring
+from trilogue.cluster import files, restoring
 from trilogue.cluster.config.placement import RayNode, fitting, homes_for, machine_name, own_directory
 from trilogue.cluster.config.settings import Settings
 from trilogue.cluster.directory_owners import unless_taken, with_owners
-from trilogue.cluster.files import (
-    ClusterRecord,
-    RunFile,
-    check_not_taken,
-    data_run_file,
-    locked,
-    make_directory,
-    overwritten_error,
-    read_record,
-    store_names,
-    taken_error,
-    write_record,
-    write_whole,
-)
 from trilogue.cluster.ray_support.node_tasks import NodeTasks
 from trilogue.cluster.ray_support.ray_internals import private_name
 from trilogue.cluster.restoring import FOLDER, check_no_backup
@@ -67,7 +53,7 @@ RESTORE_WAIT_MS: Final = 24 * 3_600_000
 class System:
     """A machine's copy of the system's ClusterRecord and token."""
 
-    record: ClusterRecord
+    record: files.ClusterRecord
     token: str = field(repr=False)
     __reduce__ = by_name
 
@@ -148,7 +134,7 @@ def this_host() -> str:
     return str(node_address())
 
 
-def others(record: ClusterRecord, nodes: Iterable[RayNode]) -> list[RayNode]:
+def others(record: files.ClusterRecord, nodes: Iterable[RayNode]) -> list[RayNode]:
     """Return the nodes of the other machines that have stores of this system. Blocks."""
     hosts = set(record.places.hosts.values()) if record.places is not None else set()
     return [node for node in nodes if node.host in hosts - {machine_name(this_host())}]
@@ -216,7 +202,7 @@ def _by_host[Result](results: Mapping[RayNode, Result]) -> dict[str, Result]:
     return {node.host: result for node, result in results.items()}
 
 
-def possible_holders(record: ClusterRecord | None, nodes: Sequence[RayNode], found: Collection[str]) -> list[RayNode]:
+def possible_holders(record: files.ClusterRecord | None, nodes: Sequence[RayNode], found: Collection[str]) -> list[RayNode]:
     """Return the nodes without whose answers a system must not start, once the stores in `found` have been found.
 
     For a new system, these are all nodes. Otherwise they are those of its stores' machines. While a store is missing, they
@@ -232,7 +218,7 @@ def possible_holders(record: ClusterRecord | None, nodes: Sequence[RayNode], fou
 
 def survey(data: Path, nodes: Sequence[RayNode]) -> dict[str, Holdings]:
     """Return what `data` holds on each machine, once all that matter have answered. Raises `LaunchError` or a `DataError`."""
-    own = read_record(data)
+    own = files.read_record(data)
 
     def needed(results: Mapping[str, Any]) -> list[RayNode]:
         systems = {host: system for host, result in results.items() if (system := Holdings(*result).system) is not None}
@@ -268,7 +254,7 @@ def adopt(data: Path, nodes: Sequence[RayNode]) -> None:
 def _check_owners(data: Path, holdings: Mapping[str, Holdings]) -> None:
     """Raise if the machines' directories must not be used together, or hold a system that cannot be copied from them."""
     for host, held in holdings.items():
-        if held.recorded and (error := overwritten_error(f"{data} on {host}", held.recorded, held.stores)):
+        if held.recorded and (error := files.overwritten_error(f"{data} on {host}", held.recorded, held.stores)):
             raise error
     recorded = {held.recorded: host for host, held in holdings.items() if held.recorded}
     if len(recorded) > 1:
@@ -276,7 +262,7 @@ def _check_owners(data: Path, holdings: Mapping[str, Holdings]) -> None:
         raise SettingsDiffer(
             f"{data} on {first} and on {second} hold different systems: name another directory with --data, or move one away"
         )
-    if read_record(data) is None and not any(held.system for held in holdings.values()):
+    if files.read_record(data) is None and not any(held.system for held in holdings.values()):
         for host, held in holdings.items():
             if held.recorded:
                 raise DirectoryUnusable(f"{data} on {host} holds a system but no token: restore it, or start the system there")
@@ -286,7 +272,7 @@ def _check_owners(data: Path, holdings: Mapping[str, Holdings]) -> None:
                 )
 
 
-def _copy_of(record: ClusterRecord) -> str | None:
+def _copy_of(record: files.ClusterRecord) -> str | None:
     """Return what tells a restored system from its original: the restore id, or None before its first start."""
     return None if record.is_from_backup else record.restore_id
 
@@ -316,7 +302,7 @@ def _of_the_copy_with_stores(data: Path, known: Mapping[str, System], nodes: Seq
 
 def system_in(data: str) -> System | None:
     """Read the record and token from this machine's data directory, or return None if it holds no system."""
-    record, token = read_record(Path(data)), Path(data) / "token"
+    record, token = files.read_record(Path(data)), Path(data) / "token"
     return System(record, read_text(token).strip()) if record is not None and token.exists() else None
 
 
@@ -330,8 +316,8 @@ def keep(data: str, system: System) -> None:
 
 
 def _write_system(data: str, system: System) -> None:
-    check_not_taken(Path(data), system.record.cluster)
-    make_directory(Path(data))
+    files.check_not_taken(Path(data), system.record.cluster)
+    files.make_directory(Path(data))
     with contextlib.suppress(DataError):
         own = system_in(data)
         if own is not None and own.record.cluster == system.record.cluster:
@@ -340,8 +326,8 @@ def _write_system(data: str, system: System) -> None:
                 ray_moves=max(own.record.ray_moves, system.record.ray_moves),
             )
             system = System(record, own.token if own.record.token_changes > system.record.token_changes else system.token)
-    write_whole(Path(data) / "token", system.token.encode() + b"\n")
-    write_record(Path(data), system.record)
+    files.write_whole(Path(data) / "token", system.token.encode() + b"\n")
+    files.write_record(Path(data), system.record)
 
 
 def keep_on_all(nodes: Sequence[RayNode], data: Path, system: System) -> None:
@@ -350,17 +336,17 @@ def keep_on_all(nodes: Sequence[RayNode], data: Path, system: System) -> None:
     arguments = str(data), system.record.cluster, keep, str(data), system
     for host, other in on_all(nodes, unless_taken, *arguments, needed=lambda _: needed).items():
         if other:
-            raise taken_error(f"{data} on {host}", other)
+            raise files.taken_error(f"{data} on {host}", other)
 
 
 def renew(data: str, system: System) -> None:
     """Write the record and token to this machine's data directory, but only to replace an older token of the same system."""
-    own = read_record(Path(data))
+    own = files.read_record(Path(data))
     if own is not None and own.cluster == system.record.cluster and own.token_changes < system.record.token_changes:
         keep(data, system)
 
 
-def check_tls(record: ClusterRecord) -> None:
+def check_tls(record: files.ClusterRecord) -> None:
     """Raise `DirectoryUnusable` if the system has TLS, and this machine has no valid certificates for it."""
     try:
         if record.tls:
@@ -369,14 +355,14 @@ def check_tls(record: ClusterRecord) -> None:
         raise DirectoryUnusable(f"--tls: {error}; or pass --tls off") from None
 
 
-def note(known: RunFile) -> None:
+def note(known: files.RunFile) -> None:
     """Write the run file on this machine, so that commands here find the system."""
-    known.write(data_run_file(Path(known.data)))
+    known.write(files.data_run_file(Path(known.data)))
 
 
 @contextlib.contextmanager
 def placing_restored_store(
-    record: ClusterRecord, settings: Settings, credentials: Credentials, nodes: Sequence[RayNode]
+    record: files.ClusterRecord, settings: Settings, credentials: Credentials, nodes: Sequence[RayNode]
 ) -> Iterator[None]:
     """At the first start of a backup, take its store to where the record says (``restoring``). The block writes the record.
 
@@ -401,7 +387,7 @@ def placing_restored_store(
     on_all(holder[:1], restoring.remove_restored_store, data, record)
 
 
-def find_stores(record: ClusterRecord, data: Path, nodes: Sequence[RayNode]) -> dict[str, str]:
+def find_stores(record: files.ClusterRecord, data: Path, nodes: Sequence[RayNode]) -> dict[str, str]:
     """Return {store: machine that has its directory}. Raises `LaunchError` if a store has two directories.
 
     A store on a shared file system stays on its machine, or else goes to the one with the fewest stores.
@@ -411,7 +397,7 @@ def find_stores(record: ClusterRecord, data: Path, nodes: Sequence[RayNode]) -> 
     shared_with = functools.cache(lambda directory: sharing(directory, nodes))
     usable = {node.host for node in homes_for(record, nodes)}
     found: dict[str, str] = {}
-    for name in store_names(record):
+    for name in files.store_names(record):
         hosts = [host for host, stores in results.items() if name in stores]
         directory = Path(own_directory(record, name, data))
         if len(hosts) > 1 and not shared_with(directory.parent).issuperset(hosts):
@@ -433,25 +419,25 @@ def sharing(directory: Path, nodes: Iterable[RayNode]) -> set[str]:
     return set()
 
 
-def stores_on(record: ClusterRecord, data: Path, nodes: Iterable[RayNode]) -> dict[str, list[str]]:
+def stores_on(record: files.ClusterRecord, data: Path, nodes: Iterable[RayNode]) -> dict[str, list[str]]:
     """Return {machine: stores whose directories it has} for each machine that responds. Blocks."""
     return on_each(nodes, stores_in, _directories(record, data), record.cluster)
 
 
-def _stores_on_all(record: ClusterRecord, data: Path, nodes: Sequence[RayNode]) -> dict[str, list[str]]:
+def _stores_on_all(record: files.ClusterRecord, data: Path, nodes: Sequence[RayNode]) -> dict[str, list[str]]:
     def needed(results: Mapping[str, list[str]]) -> list[RayNode]:
         return possible_holders(record, nodes, {name for stores in results.values() for name in stores})
 
     return on_all(nodes, stores_in, _directories(record, data), record.cluster, needed=needed)
 
 
-def _directories(record: ClusterRecord, data: Path) -> dict[str, str]:
-    return {name: own_directory(record, name, data) for name in store_names(record)}
+def _directories(record: files.ClusterRecord, data: Path) -> dict[str, str]:
+    return {name: own_directory(record, name, data) for name in files.store_names(record)}
 
 
 def check_restored(data: str) -> None:
     """Raise `DirectoryUnusable` if this machine's data directory is a backup, or a restore that is not whole."""
-    with locked(Path(data)):
+    with files.locked(Path(data)):
         check_no_backup(Path(data))
 
 

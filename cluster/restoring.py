@@ -36,8 +36,7 @@ from trilogue.actors.protocol.retention_policy import RetentionRule
 from trilogue.actors.runtime.clocks import wall_us
 from trilogue.actors.runtime.private_files import copy_file
 from trilogue.actors.runtime.system_calls import sync_path
-from trilogue.cluster.config.keep_rules import options_text
-from trilogue.cluster.config.placement import own_directory
+from trilogue.cluster.config import keep_rules, placement
 from trilogue.cluster.config.quantities import FOREVER, time_text
 from trilogue.cluster.files import APPS, BACKUP_FORMAT, RECORD, ClusterRecord, store_name, store_names, time_of
 from trilogue.cluster.terminal import shell_command_line
@@ -88,7 +87,7 @@ def retention_danger(record: ClusterRecord) -> str:
 
     due = [rule for rule in record.keep_rules if is_due(rule.keep_s)]
     limits_s = [rule.keep_s for rule in due]
-    options = [options_text(RetentionRule(rule.pattern) for rule in due)] if due else []
+    options = [keep_rules.options_text(RetentionRule(rule.pattern) for rule in due)] if due else []
     if is_due(record.keep_s):
         limits_s.append(record.keep_s)
         options.append(f"--keep-for {FOREVER}")
@@ -104,7 +103,7 @@ def check_directories(data: str, record: ClusterRecord) -> bool:
     """Refuse former stores on this machine with a `DataError`. Return whether it has the restored store."""
     restored = Path(data, FOLDER)
     for name in store_names(record):
-        directory = Path(own_directory(record, name, Path(data)))
+        directory = Path(placement.own_directory(record, name, Path(data)))
         if directory == restored:
             continue
         has_store = any(directory.glob("journal-*.trl")) or any((directory / one).exists() for one in (IDENTITY, REGISTER))
@@ -148,7 +147,7 @@ def copy_restored_store(data: str, record: ClusterRecord, credentials: Credentia
             _copy_to_server(restored, record, credentials)
         except (JournalFull, JournalBroken, Unavailable) as error:
             raise ServerUnusable(f"cannot copy the restored store to its Redis server: {error}") from None
-    elif (directory := Path(own_directory(record, FOLDER, Path(data)))).resolve() != restored.resolve():
+    elif (directory := Path(placement.own_directory(record, FOLDER, Path(data)))).resolve() != restored.resolve():
         lock = try_lock(directory, allow_tmpfs=allow_tmpfs)
         try:
             _copy_files(restored, directory)
@@ -217,7 +216,7 @@ def remove_restored_store(data: str, record: ClusterRecord) -> None:
     if record.server_of(FOLDER):
         for path in [restored / IDENTITY, *restored.glob("journal-*")]:
             path.unlink(missing_ok=True)
-    elif not os.path.samefile(own_directory(record, FOLDER, Path(data)), restored):
+    elif not os.path.samefile(placement.own_directory(record, FOLDER, Path(data)), restored):
         shutil.rmtree(restored, ignore_errors=True)
 
 

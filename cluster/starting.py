@@ -12,8 +12,7 @@ from trilogue.cluster import files
 from trilogue.cluster.config.addresses import choose_ports
 from trilogue.cluster.config.settings import Settings, redis_credentials
 from trilogue.cluster.files import ClusterRecord
-from trilogue.cluster.running.outside_stores import note_home
-from trilogue.cluster.running.setbacks import noting_copy, witness
+from trilogue.cluster.running import outside_stores, setbacks
 from trilogue.cluster.status_types import RegisterStatus, SupervisorStatus
 from trilogue.cluster.terminal import Progress
 
@@ -25,11 +24,11 @@ def credentials_for(record: ClusterRecord) -> Credentials:
 def record_start(settings: Settings, record: ClusterRecord, hosts: dict[str, str], host: str, first: int) -> ClusterRecord:
     """Write and return the record of a start with the stores on `hosts`, and ports from `first` on (`choose_ports`)."""
     before = record.places.ports if record.places is not None else {}
-    record = noting_copy(record, settings.data).started_at(files.Places(hosts, before))
+    record = setbacks.noting_copy(record, settings.data).started_at(files.Places(hosts, before))
     record = record._replace(places=files.Places(hosts, choose_ports(files.actor_names(record), host, first, before)))
     files.write_record(settings.data, record)
-    witness(settings.data)
-    note_home(record, settings.data)
+    setbacks.witness(settings.data)
+    outside_stores.note_home(record, settings.data)
     return record
 
 

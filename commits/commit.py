@@ -31,22 +31,9 @@ from typing import Any, Final, NamedTuple
 import msgpack
 
 from trilogue.actors.protocol.errors import UsageError
+from trilogue.actors.protocol.format import handler_sessions
 from trilogue.actors.protocol.format.grants import GRANTS, restored_name
-from trilogue.actors.protocol.format.handler_sessions import (
-    CHECKPOINTS,
-    COMMITS,
-    PARKED,
-    RESULTS,
-    STATES,
-    TAKEOVERS,
-    WORKERS,
-    OpenWaits,
-    Results,
-    Stall,
-    alarms_prefix,
-    name_in_partition,
-    plain_name,
-)
+from trilogue.actors.protocol.format.handler_sessions import OpenWaits, Results, Stall, plain_name
 from trilogue.actors.protocol.format.headers import Content, HeadedBody, joined, split
 from trilogue.actors.protocol.format.idempotency_keys import LateCalls
 from trilogue.actors.protocol.format.stored_kinds import StoredKind
@@ -468,19 +455,19 @@ class GroupSessionNames:
         self.group = group
         self.partition = partition
         self.partitions = partitions
-        self.checkpoints = self._here(f"{CHECKPOINTS}{group}")
-        self.parked = self._here(f"{PARKED}{group}")
-        self.suspended = self._here(f"{PARKED}{group}:suspended")  # A division copies this prefix.
-        self.scans = self._here(f"{PARKED}{group}:scans")
-        self.dropped = self._here(f"{PARKED}{group}:dropped")
-        self.unreceived_list = self._here(f"{PARKED}{group}:signals")
-        self.takeovers = self._here(f"{TAKEOVERS}{group}")
-        self.workers = self._here(f"{WORKERS}{group}")
+        self.checkpoints = self._here(f"{handler_sessions.CHECKPOINTS}{group}")
+        self.parked = self._here(f"{handler_sessions.PARKED}{group}")
+        self.suspended = self._here(f"{handler_sessions.PARKED}{group}:suspended")  # A division copies this prefix.
+        self.scans = self._here(f"{handler_sessions.PARKED}{group}:scans")
+        self.dropped = self._here(f"{handler_sessions.PARKED}{group}:dropped")
+        self.unreceived_list = self._here(f"{handler_sessions.PARKED}{group}:signals")
+        self.takeovers = self._here(f"{handler_sessions.TAKEOVERS}{group}")
+        self.workers = self._here(f"{handler_sessions.WORKERS}{group}")
         # Name prefixes.
-        self.all_commits = f"{COMMITS}{group}/"
-        self.all_alarms = alarms_prefix(group)
-        self.all_results = f"{RESULTS}{group}/"
-        self.all_kept_outcomes = f"{STATES}{group}:awaited/"  # This prefix never expires, and is divided.
+        self.all_commits = f"{handler_sessions.COMMITS}{group}/"
+        self.all_alarms = handler_sessions.alarms_prefix(group)
+        self.all_results = f"{handler_sessions.RESULTS}{group}/"
+        self.all_kept_outcomes = f"{handler_sessions.STATES}{group}:awaited/"  # This prefix never expires, and is divided.
 
     def commits(self, session: str) -> str:
         return self._here(self.all_commits + plain_name(session))
@@ -494,7 +481,7 @@ class GroupSessionNames:
 
     def unreceived_signals(self, session: str) -> str:
         """Return the name of the session that holds the ``bookkeeping.session_lists`` of `session`."""
-        return self._here(f"{STATES}{self.group}:signals/{plain_name(session)}")
+        return self._here(f"{handler_sessions.STATES}{self.group}:signals/{plain_name(session)}")
 
     def sessions_of(self, kind: StoredKind, session: str) -> list[str]:
         return [self._here(prefix + plain_name(session)) for prefix in kind.prefixes(self.group)]
@@ -519,4 +506,4 @@ class GroupSessionNames:
         return self._here(session.rpartition("~")[0]) if session.startswith(RESERVED) else session
 
     def _here(self, name: str) -> str:
-        return name_in_partition(name, self.partition, self.partitions)
+        return handler_sessions.name_in_partition(name, self.partition, self.partitions)

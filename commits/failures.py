@@ -32,16 +32,8 @@ from trilogue.actors.protocol.format.handler_sessions import PARKED, STATES, cla
 from trilogue.actors.protocol.format.stored_kinds import STORED_KINDS
 from trilogue.actors.protocol.ids import is_handler_id, sender_of
 from trilogue.actors.protocol.sequencing.restricted_calls import is_of_owner
-from trilogue.commits.calls.call_messages import (
-    CALL,
-    SEND,
-    Setting,
-    StoredEvent,
-    cause_of_call,
-    pack_call,
-    setting_of_timer,
-    unpack_call,
-)
+from trilogue.commits.calls import call_messages
+from trilogue.commits.calls.call_messages import Setting, StoredEvent, cause_of_call, setting_of_timer
 from trilogue.commits.calls.continuations import Continuation, continuation_of, party_of, without_continuation
 from trilogue.commits.calls.large_values import ValueRef, ref_of_call, refs_of_outcomes_in
 from trilogue.commits.chunked_log import packed_in_parts
@@ -265,8 +257,8 @@ def ended_call(
     commit: HandlerCommit, event: StoredEvent, at_us: int, failure: Parked, error: CallError, now_us: int
 ) -> EndedCall | None:
     """Describe the unfinished event of `commit`, which was stored or due at `at_us`. Return None if it runs no method."""
-    call = unpack_call(event.body)
-    if call is None or call.kind > SEND:
+    call = call_messages.unpack_call(event.body)
+    if call is None or call.kind > call_messages.SEND:
         return None
     party, earlier = party_of(event), continuation_of(event)
     is_restricted = party.is_restricted and not is_of_owner(event.sender_id, event.headers)  # It may have any method.
@@ -280,7 +272,7 @@ def ended_call(
     continuation = continuation._replace(
         failed_seq=event.seq, failed_us=now_us, has_journal=has_begun or continuation.has_journal
     )
-    is_started = call.kind == CALL and not call.chain and is_handler_id(event.sender_id)
+    is_started = call.kind == call_messages.CALL and not call.chain and is_handler_id(event.sender_id)
     note = FailureNote(
         NoteKind.FAILED,
         continuation,
@@ -296,11 +288,11 @@ def ended_call(
         signals=tuple(one for one in commit.signals if one.seq == event.seq and one.name == STOP),
         state_digest=state_digest_of(commit) if commit.steps else b"",
         is_expected=error.is_expected,
-        is_awaited=call.kind == CALL and bool(call.chain),
+        is_awaited=call.kind == call_messages.CALL and bool(call.chain),
         is_started=is_started,
     )
-    has_receivers = call.kind != CALL and (earlier is not None or is_handler_id(event.sender_id))
-    body = pack_call(*without_continuation(call)._replace(detail=call.detail if has_receivers else None))
+    has_receivers = call.kind != call_messages.CALL and (earlier is not None or is_handler_id(event.sender_id))
+    body = call_messages.pack_call(*without_continuation(call)._replace(detail=call.detail if has_receivers else None))
     return EndedCall(note, FailedWork(body, failure.reason, commit.steps, commit.call_seqs, signals), commit)
 
 

@@ -13,20 +13,8 @@ import struct
 from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple
 
-from trilogue.commits.byte_delta import (
-    ANCHOR_BYTES,
-    BITS,
-    PART_BYTES,
-    SEARCHES_MAX,
-    WIDTHS,
-    ByteMatch,
-    Delta,
-    codes_between,
-    delta_from,
-    invariant_of,
-    matches_within,
-    range_bytes,
-)
+from trilogue.commits import byte_delta
+from trilogue.commits.byte_delta import ANCHOR_BYTES, BITS, PART_BYTES, WIDTHS, ByteMatch, Delta, matches_within, range_bytes
 from trilogue.values.large.large_fields import large_fields_of
 from trilogue.values.tables.flatbuffers import field_at, number_at, target_of
 from trilogue.values.value_format import BIN32
@@ -125,7 +113,7 @@ def _scalar(form: str, flatbuffer: memoryview, table: int, index: int) -> int:
 
 def delta_with_tables(old: bytes, new: bytes) -> Delta:
     source, span = range(len(old)), range(len(new))
-    return delta_from(old, new, matches_with_tables(old, source, new, span, SEARCHES_MAX, len(new)))
+    return byte_delta.delta_from(old, new, matches_with_tables(old, source, new, span, byte_delta.SEARCHES_MAX, len(new)))
 
 
 def matches_with_tables(old: bytes, source: range, new: bytes, span: range, searches: int, parts_max: int) -> list[ByteMatch]:
@@ -239,7 +227,7 @@ class _TableMatcher:
 
     def _shifted(self, source: range, span: range, width: int) -> Iterator[ByteMatch]:
         before, after = memoryview(self._old)[source.start : source.stop], self._view[span.start : span.stop]
-        old, new = invariant_of(before, width), invariant_of(after, width)
+        old, new = byte_delta.invariant_of(before, width), byte_delta.invariant_of(after, width)
         for found in matches_within(old, range(len(old)), new, range(len(new)), BUFFER_SEARCHES_MAX, SHIFTED_PARTS_MAX):
             match = (
                 _of_bits(found)
@@ -287,7 +275,11 @@ def _of_integers(found: ByteMatch, old: memoryview, new: memoryview, width: int)
 def _of_codes(found: ByteMatch, old: memoryview, new: memoryview, width: int) -> ByteMatch:
     """Return the integers that a match of equal neighbours covers. It is empty unless they are only renumbered."""
     at, start, length = found.at * width, found.start * width, found.length * width
-    codes = codes_between(old[start : start + length], new[at : at + length], width) if length >= SHIFTED_BYTES_MIN else []
+    codes = (
+        byte_delta.codes_between(old[start : start + length], new[at : at + length], width)
+        if length >= SHIFTED_BYTES_MIN
+        else []
+    )
     return ByteMatch(at, start, length if codes else 0, (-width, *codes))
 
 
@@ -301,7 +293,7 @@ def large_delta_of(old: bytes, new: bytes) -> Delta:
             matches += matches_with_tables(old, source, new, span, searches, parts_max)
         elif span:
             matches.append(ByteMatch(span.start, source.start, len(span)))
-    return delta_from(old, new, matches)
+    return byte_delta.delta_from(old, new, matches)
 
 
 def _pairs(old: bytes, new: bytes) -> Iterator[tuple[range, range]]:

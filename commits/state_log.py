@@ -21,16 +21,8 @@ from trilogue.commits.byte_delta import LITERAL, PIECE_BYTES_MIN, Delta, Patched
 from trilogue.commits.chunked_log import NO_LOG, Append, ChunkManifest, ChunkReader, is_manifest, packed_in_parts
 from trilogue.commits.commit import pack
 from trilogue.commits.large_delta import delta_with_tables, large_delta_of
-from trilogue.values.collections.references import (
-    DROP,
-    NEW_DICT,
-    NEW_LIST,
-    Change,
-    SplitState,
-    State,
-    creation_of,
-    root_of,
-)
+from trilogue.values.collections import references
+from trilogue.values.collections.references import Change, SplitState, State, creation_of
 from trilogue.values.collections.stored import DictBuilder, ListBuilder, in_parts, item_sizes
 from trilogue.values.value_format import SEALED, pack_mark, with_mark_packed
 
@@ -47,7 +39,7 @@ _FIELDS_BYTES_MAX: Final = 32 + 20 * FixedLimits.chunk_ranges_max
 
 
 def is_large(state: State, limits: Limits) -> bool:
-    return len(root_of(state)) > max(INLINE_BYTES_MAX, limits.commit_bytes_max // 2)
+    return len(references.root_of(state)) > max(INLINE_BYTES_MAX, limits.commit_bytes_max // 2)
 
 
 def commit_bytes_of(state: State, limits: Limits) -> int:
@@ -110,14 +102,14 @@ class StateWrite(NamedTuple):
 
 def next_write(former: StoredState, state: State, limits: Limits) -> StateWrite | None:
     """Return how to store `state` in the commit after that of `former`. None means that it goes into the commit."""
-    root = root_of(state)
+    root = references.root_of(state)
     if isinstance(state, bytes) and len(state) <= INLINE_BYTES_MAX:
         return None
     log, has_log = former.manifest, is_manifest(former.packed)
     old_root = former.logged_root if has_log else _as_logged(former.packed)
-    logged_root, delta = _logged_change(old_root, root_of(former.state), root)
+    logged_root, delta = _logged_change(old_root, references.root_of(former.state), root)
     if not delta and isinstance(state, bytes):
-        state = root_of(former.state)  # The equal copy can be freed.
+        state = references.root_of(former.state)  # The equal copy can be freed.
     if isinstance(state, bytes) and 2 * delta_bytes(delta) > len(state):
         if not is_large(state, limits):
             return None
@@ -160,7 +152,7 @@ def _copying_cost_bytes(delta: Delta, root_bytes: int) -> int:
 
 def snapshot(state: State, limits: Limits) -> StateWrite:
     """Return the beginning of a new change log for `state`."""
-    logged_root = _as_logged(root_of(state))
+    logged_root = _as_logged(references.root_of(state))
     changes: Iterable[Change] = [(ROOT, [logged_root])]
     size_bytes = len(logged_root)
     if isinstance(state, SplitState):
@@ -235,8 +227,8 @@ class StateReader(ChunkReader):
             self._root.apply(edit)
         elif len(edit) > 1:
             self._builders[number].apply(edit)
-        elif edit == [DROP]:
+        elif edit == [references.DROP]:
             del self._builders[number]
         else:
             [kind] = edit
-            self._builders[number] = {NEW_LIST: ListBuilder, NEW_DICT: DictBuilder}[kind]()
+            self._builders[number] = {references.NEW_LIST: ListBuilder, references.NEW_DICT: DictBuilder}[kind]()

@@ -16,16 +16,8 @@ from trilogue.actors.protocol.errors import MessageTooLarge, UsageError
 from trilogue.commits.chunked_log import is_manifest
 from trilogue.values.class_changes.names import without_names
 from trilogue.values.collections.references import Attacher, Separator, SplitState, State, data_of, root_of
-from trilogue.values.large.large_fields import split_in_place
-from trilogue.values.large.size_bounds import (
-    STATE_BOUND_BYTES,
-    STATE_BYTES_MAX,
-    VALUE_BOUND_BYTES,
-    CollectionsTooLarge,
-    FarTooLarge,
-    checked_size,
-    pack_bounded,
-)
+from trilogue.values.large import large_fields, size_bounds
+from trilogue.values.large.size_bounds import STATE_BOUND_BYTES, STATE_BYTES_MAX, VALUE_BOUND_BYTES
 from trilogue.values.value_format import BadValue, Mark, Memory, UnknownFields, join, pack_exact, split
 
 if TYPE_CHECKING:
@@ -128,12 +120,12 @@ class StateCodec:
             elif not self._unknown:
                 dump, load, marker = shortcut = _shortcut_of(self._kind)
                 if marker is None:
-                    packed = pack_bounded(dump(state))
+                    packed = size_bounds.pack_bounded(dump(state))
                     if is_last and self._watch is None:
                         return packed, None
                     saved = packed, load(_unpack(packed, strict_map_key=False))
                 else:
-                    packed = join(dump(state), mark := marker.mark_of(state), pack=pack_bounded)
+                    packed = join(dump(state), mark := marker.mark_of(state), pack=size_bounds.pack_bounded)
                     saved = packed, shortcut.decode(_unpack(packed, strict_map_key=False), mark)
                 if self._watch is None:
                     return saved
@@ -175,7 +167,7 @@ class StateCodec:
     def _save_quickly(self, state: Any) -> tuple[State, Any]:
         dump, _, marker = _shortcut_of(self._kind)
         separator = Separator(self._base)
-        checked_size(data := dump(state), VALUE_BOUND_BYTES)
+        size_bounds.checked_size(data := dump(state), VALUE_BOUND_BYTES)
         packed = separator.state(join(data, marker and marker.mark_of(state), pack=separator.pack), self._bytes_max)
         return packed, self._load_quickly(packed)
 
@@ -192,9 +184,9 @@ class StateCodec:
             root = _codec_of(self._kind).dump(state, memory, VALUE_BOUND_BYTES if self._splits else STATE_BOUND_BYTES)
             packed = root if separator is None else separator.state(root, self._bytes_max)
             return packed, None if is_last and self._is_loadable(packed, memory) else self._load(packed)
-        except CollectionsTooLarge as error:
+        except size_bounds.CollectionsTooLarge as error:
             raise _too_large(error.size_bytes, self._bytes_max) from None
-        except FarTooLarge:
+        except size_bounds.FarTooLarge:
             raise
         except (BadValue, RecursionError) as error:
             raise UsageError(f"the state cannot be kept: {error}") from error.__cause__
@@ -249,7 +241,7 @@ class StateCodec:
 
 
 def _split(root: bytes, split: Callable[[bytes], tuple[Any, Mark]]) -> tuple[Any, Mark]:
-    return split(root) if len(root) < IN_PLACE_BYTES_MIN else split_in_place(root, split)
+    return split(root) if len(root) < IN_PLACE_BYTES_MIN else large_fields.split_in_place(root, split)
 
 
 def _within_limit(state: SplitState, bytes_max: int) -> SplitState:
@@ -265,7 +257,7 @@ def _too_large(size_bytes: int, bytes_max: int) -> MessageTooLarge:
 
 def long_fields(state: State) -> list[str]:
     """Return the names of the fields or keys whose many items take much of a state's root, the largest first."""
-    data, _ = split_in_place(root := root_of(state), split)
+    data, _ = large_fields.split_in_place(root := root_of(state), split)
     fields = {repr(name)[:100]: one for name, one in data.items()} if type(data) is dict else {}
     if type(data) is not dict or len(data) >= LONG_DICT_ITEMS_MIN:
         fields["the state"] = data
@@ -354,7 +346,7 @@ def has_changed(kind: type, state: Any, committed: State) -> bool:
     try:
         if (packed := saved(state)) == committed:
             return False
-    except FarTooLarge:
+    except size_bounds.FarTooLarge:
         return True
     from trilogue.values.comparing.equality import are_equal
 
@@ -439,7 +431,7 @@ def _shortcut_of(kind: type) -> Shortcut:
 def _pack_plain(state: Any) -> bytes:
     packed: bytes
     try:
-        packed = pack_bounded(state)
+        packed = size_bounds.pack_bounded(state)
     except TypeError:
         packed = msgpack.packb(state, strict_types=True, default=_tuple_as_list, buf_size=1024)
     return packed

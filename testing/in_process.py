@@ -13,8 +13,7 @@ from trilogue import wire
 from trilogue.actors.config import SessionConfig, StoreConfig
 from trilogue.actors.journal.identity import open_identity
 from trilogue.actors.journal.journal import Journal
-from trilogue.actors.net import in_memory
-from trilogue.actors.net.dialling import connect
+from trilogue.actors.net import dialling, in_memory
 from trilogue.actors.protocol.layout import Layout, Layouts
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
 from trilogue.actors.runtime.clocks import use_clock
@@ -83,7 +82,7 @@ class InProcessActors:
         config = SessionConfig(name, stores=(STORE,), copies=1, min_copies=1, salt=self._salt, **self._shared_config())
         actor = SessionActor(config, self)
         self._actors.append(actor)
-        with closing(await connect(await actor.ready(), self._token)) as connection:
+        with closing(await dialling.connect(await actor.ready(), self._token)) as connection:
             await connection.request(wire.Take(log, 0))
         return actor
 

@@ -7,8 +7,7 @@ from pathlib import Path
 
 import ray
 
-from trilogue.cluster.on_ray.head import start_private_until_exit
-from trilogue.cluster.on_ray.launcher import launch
+from trilogue.cluster.on_ray import head, launcher
 
 START_S = 180
 
@@ -18,10 +17,10 @@ class RayBackend:
 
     def __init__(self, partitions: int) -> None:
         if not ray.is_initialized():
-            start_private_until_exit()
+            head.start_private_until_exit()
         self._directory = Path(tempfile.mkdtemp(prefix="trilogue-test-"))
         try:
-            self._cluster = launch(
+            self._cluster = launcher.launch(
                 partitions=partitions,
                 data=self._directory,
                 name=f"test{uuid.uuid4().hex[:12]}",

@@ -26,8 +26,7 @@ from trilogue.actors.runtime.green_threads import require_real_threads
 from trilogue.actors.runtime.loop_thread import LoopThread
 from trilogue.client import Client, SyncClient
 from trilogue.client.calls.caller import Caller
-from trilogue.client.connection import discovery
-from trilogue.client.connection.queries import check_count
+from trilogue.client.connection import discovery, queries
 from trilogue.cluster.app import App
 from trilogue.commits.calls.call_messages import cause_of
 from trilogue.commits.calls.continuations import Choice, choice_of
@@ -104,7 +103,7 @@ class TestSystem:
         replays: bool = True,
     ) -> None:
         require_real_threads("TestSystem")
-        partitions, timeout_s = check_count("partitions", partitions, 1, PARTITIONS_MAX), plain_number(timeout_s)
+        partitions, timeout_s = queries.check_count("partitions", partitions, 1, PARTITIONS_MAX), plain_number(timeout_s)
         if timeout_s is not None and not (isinstance(timeout_s, int | float) and timeout_s > 0):
             raise InvalidRange(f"timeout_s={timeout_s!r}: pass a positive number of seconds, or None")
         if now is not None and (not isinstance(now, datetime) or now.utcoffset() is None or not EPOCH < now < LAST_START):

@@ -19,30 +19,8 @@ from pydantic_core import core_schema
 from trilogue.values.libraries.arrays import as_array, is_array, is_numpy
 from trilogue.values.libraries.pandas_scalars import is_pandas_scalar, scalar_from_text
 from trilogue.values.tables.kinds import annotated_table
-from trilogue.values.type_hints.annotations import (
-    Variables,
-    is_alias,
-    specialized,
-    tuple_items,
-    unpacked,
-    value_of,
-    variables_of,
-)
-from trilogue.values.type_hints.hints import (
-    ALIAS_DEPTH_MAX,
-    CLASSES_CACHED_MAX,
-    VALIDATORS,
-    WRAPPERS,
-    Hint,
-    Option,
-    has_table_schema,
-    is_custom_metadata,
-    is_record,
-    lenient_adapter,
-    members_of,
-    metadata_in,
-    tuple_of,
-)
+from trilogue.values.type_hints import annotations, hints
+from trilogue.values.type_hints.hints import VALIDATORS, Hint, Option
 from trilogue.values.value_format import UNEXPECTED_FIELD, Mismatch
 
 
@@ -106,28 +84,28 @@ def _validate(hint: Hint, has_validators: bool, value: Any) -> Any:
     return _adapter(hint, has_validators).validate_python(value, strict=strict, by_alias=False, by_name=True)
 
 
-@lru_cache(CLASSES_CACHED_MAX)
+@lru_cache(hints.CLASSES_CACHED_MAX)
 def _adapter(hint: Hint, has_validators: bool) -> pydantic.TypeAdapter[Any]:
-    return lenient_adapter(_rewritten(hint.source, hint.variables, has_validators, 0))
+    return hints.lenient_adapter(_rewritten(hint.source, hint.variables, has_validators, 0))
 
 
-def _rewritten(source: Any, variables: Variables, has_validators: bool, depth: int) -> Any:
+def _rewritten(source: Any, variables: annotations.Variables, has_validators: bool, depth: int) -> Any:
     """Return a type hint in which classes with fields have a `_Class` schema. It lacks validators unless `has_validators`."""
     origin, arguments = get_origin(source), get_args(source)
     cls: Any = origin or source
     again = partial(_rewritten, variables=variables, has_validators=has_validators, depth=depth)
     if isinstance(source, TypeVar):
-        return again(value_of(source, variables), variables={})
+        return again(annotations.value_of(source, variables), variables={})
     if origin is Annotated:
-        metadata = [one for one in metadata_in(arguments[1:]) if not isinstance(one, pydantic.Discriminator)]
-        if not (has_validators or any(map(is_custom_metadata, metadata))):
+        metadata = [one for one in hints.metadata_in(arguments[1:]) if not isinstance(one, pydantic.Discriminator)]
+        if not (has_validators or any(map(hints.is_custom_metadata, metadata))):
             metadata = [one for one in metadata if not isinstance(one, VALIDATORS)]
         return Annotated[again(arguments[0]), *metadata] if metadata else again(arguments[0])
-    if isinstance(source, typing.NewType) or getattr(origin, "_name", None) in WRAPPERS:
+    if isinstance(source, typing.NewType) or getattr(origin, "_name", None) in hints.WRAPPERS:
         return again(arguments[0] if arguments else source.__supertype__)
-    if is_alias(cls):
-        values = variables_of(specialized(source, variables))
-        return again(cls.__value__, variables=values, depth=depth + 1) if depth < ALIAS_DEPTH_MAX else Any
+    if annotations.is_alias(cls):
+        values = annotations.variables_of(annotations.specialized(source, variables))
+        return again(cls.__value__, variables=values, depth=depth + 1) if depth < hints.ALIAS_DEPTH_MAX else Any
     if origin is typing.Union:
         union: Any = typing.Union
         return union[tuple(map(again, arguments))]
@@ -137,15 +115,15 @@ def _rewritten(source: Any, variables: Variables, has_validators: bool, depth: i
         return source
     if typing.is_protocol(cls) and cls.__module__ != abc.__name__:
         return Any
-    if is_record(cls) or members_of(source) or typing.is_typeddict(cls):
+    if hints.is_record(cls) or hints.members_of(source) or typing.is_typeddict(cls):
         return Annotated[source, _Class(source, has_validators)]
     if cls in (abc.Iterable, abc.Collection):  # pydantic validates the first lazily, and has no schema for the second.
         return types.GenericAlias(list, again(arguments[0]) if arguments else Any)
     if (table := annotated_table(cls)) is not None:
-        return source if has_validators and has_table_schema(source) else table
-    if cls is tuple and any(map(unpacked, arguments)):
-        items, repeated = tuple_items(arguments, variables)
-        return tuple_of([*map(again, items)], repeated)
+        return source if has_validators and hints.has_table_schema(source) else table
+    if cls is tuple and any(map(annotations.unpacked, arguments)):
+        items, repeated = annotations.tuple_items(arguments, variables)
+        return hints.tuple_of([*map(again, items)], repeated)
     if not (origin and arguments) or is_numpy(cls):
         return source
     return origin[tuple(map(again, arguments)) if len(arguments) > 1 else again(arguments[0])]
@@ -164,7 +142,7 @@ class _Class:
 
     def _validate(self, value: Any) -> Any:
         cls = self._cls
-        if is_record(cls):
+        if hints.is_record(cls):
             if isinstance(value, cls):
                 return value
         elif issubclass(cls, dict):
@@ -172,10 +150,10 @@ class _Class:
                 return {key: self._member(key, one) for key, one in value.items()}
         elif isinstance(value, list | tuple) and len(value) == len(cls._fields):
             return cls._make(map(self._member, cls._fields, value))
-        if self._has_validators and not is_record(type(value)):  # A "before" validator has returned the class's input.
+        if self._has_validators and not hints.is_record(type(value)):  # A "before" validator has returned the class's input.
             return self._whole.validate(value)
         raise ValueError(f"a {cls.__qualname__} is expected")
 
     def _member(self, name: str, value: Any) -> Any:
-        hint = members_of(self._whole.source).get(name)
+        hint = hints.members_of(self._whole.source).get(name)
         return value if hint is None else _validate(hint, self._has_validators, value)

@@ -16,26 +16,14 @@ from typing import Any, Final
 
 import pydantic
 
+from trilogue.values import value_format
+from trilogue.values.class_changes import migrations
+from trilogue.values.class_changes import names as stored_names
 from trilogue.values.class_changes.classes import class_named, imported_class, set_attributes
 from trilogue.values.class_changes.held_names import check_converted, check_held
 from trilogue.values.class_changes.members import member_of
-from trilogue.values.class_changes.migrations import (
-    ClassMigration,
-    Fields,
-    copy_of_data,
-    former_upgrades,
-    supplied,
-    unseen_upgrades,
-)
-from trilogue.values.class_changes.names import (
-    FIELDS,
-    HELD_KEY,
-    MEMBER,
-    bare_mark,
-    is_named_tuple,
-    is_root_model,
-    spellings_in,
-)
+from trilogue.values.class_changes.migrations import ClassMigration, Fields, copy_of_data, former_upgrades, supplied
+from trilogue.values.class_changes.names import HELD_KEY, bare_mark
 from trilogue.values.class_changes.stand_ins import ROW_MODULES, class_for, shape_of
 from trilogue.values.collections.references import DURABLE, DURABLE_CLASSES
 from trilogue.values.comparing.equality import are_equal
@@ -51,54 +39,23 @@ from trilogue.values.encoder import (
     item_hints,
     record_for,
 )
-from trilogue.values.libraries.arrays import (
-    is_array,
-    is_numpy,
-    is_numpy_scalar,
-    is_of_objects,
-    load_array,
-    load_numpy,
-    load_objects,
-)
+from trilogue.values.libraries import arrays
+from trilogue.values.libraries.arrays import load_array, load_objects
 from trilogue.values.libraries.cells import as_declared, load_cells
 from trilogue.values.libraries.pandas_scalars import load_scalar
 from trilogue.values.overlay import with_overlay
 from trilogue.values.plain_data import migrated_plain
 from trilogue.values.scalars import SCALARS
-from trilogue.values.type_hints.hints import (
-    ANY,
-    COLLECTIONS,
-    UNDECLARED,
-    Hint,
-    Option,
-    has_own_schema,
-    hint_of,
-    is_record,
-    members_of,
-)
+from trilogue.values.type_hints import hints as type_hints
+from trilogue.values.type_hints.hints import ANY, Hint, Option
 from trilogue.values.type_hints.models import RecordSchema, hints_within, record_of
-from trilogue.values.value_format import (
-    ARRAY,
-    DECLARED,
-    FORMER,
-    INPUT,
-    OVERLAY,
-    PANDAS,
-    PRIMITIVES,
-    TABLE,
-    VALIDATED,
-    BadValue,
-    Mark,
-    Memory,
-    Mismatch,
-    Raw,
-)
+from trilogue.values.value_format import ARRAY, INPUT, TABLE, BadValue, Mark, Memory, Mismatch, Raw
 
 _BY_TAG: Final = {tag: cls for cls, tag in TAGS.items()}
 type _Field = tuple[str, dict[str, Any], RecordSchema]
 """A field's name, and the data and the class of its instance."""
 _NO_MARK: Final = (None, None, None)
-_WRAPPING_TAGS: Final = frozenset({ARRAY, TABLE, PANDAS, DECLARED, INPUT, VALIDATED})
+_WRAPPING_TAGS: Final = frozenset({ARRAY, TABLE, value_format.PANDAS, value_format.DECLARED, INPUT, value_format.VALIDATED})
 
 
 def _is_own(module: str, package: str) -> bool:
@@ -107,7 +64,7 @@ def _is_own(module: str, package: str) -> bool:
 
 def _is_expected(cls: type, hint: Hint, package: str) -> bool:
     """Whether the decoder may instantiate `cls` from untrusted data. The risk is that this runs the class's code."""
-    if _is_own(cls.__module__, package) or cls in SCALARS or is_numpy(cls):
+    if _is_own(cls.__module__, package) or cls in SCALARS or arrays.is_numpy(cls):
         return True
     return any(
         issubclass(cls, one) for one in hint.by_class if one.__module__.partition(".")[0] not in ("builtins", "collections")
@@ -177,12 +134,12 @@ class Decoder:
         if cls is None or option is None:
             declared = " | ".join(one.__qualname__ for one in hint.by_class)
             raise Mismatch(f"the stored value is a {tag or type(data).__name__}, but {declared} is declared")
-        if hint.is_ambiguous and tag is None and cls in COLLECTIONS and bare_mark(data, mark) is None:
+        if hint.is_ambiguous and tag is None and cls in type_hints.COLLECTIONS and bare_mark(data, mark) is None:
             for convert in (converted, validated):
                 with contextlib.suppress(Mismatch):  # Only pydantic can choose between list[int] and list[date].
                     check_converted(value := convert(migrated_plain(data, hint), hint), data, mark)
                     return value
-        if marks and "root" in marks and is_root_model(data, marks) and not issubclass(cls, pydantic.RootModel):
+        if marks and "root" in marks and stored_names.is_root_model(data, marks) and not issubclass(cls, pydantic.RootModel):
             return self.decode(data, marks["root"], hint)
         value = self._build(cls, data, detail, marks, option)
         if hint.checks or hint.literals:
@@ -209,17 +166,17 @@ class Decoder:
     def _unwrapped(self, data: Any, mark: Mark, hint: Hint) -> Any:
         """Decode a value whose tag names no class. A mismatch is final, because pydantic must not see its raw data."""
         tag, detail, marks = mark
-        if tag == VALIDATED:
+        if tag == value_format.VALIDATED:
             with self._already_validated():
                 return self.decode(data, detail, hint)
-        if tag in (TABLE, PANDAS):
+        if tag in (TABLE, value_format.PANDAS):
             return self._library_value(data, mark, hint)
         if tag == ARRAY:
-            value = load_objects(self._cells(data, marks), detail) if is_of_objects(detail) else load_array(data, detail)
+            value = load_objects(self._cells(data, marks), detail) if arrays.is_of_objects(detail) else load_array(data, detail)
         elif tag == INPUT:
             value = self.decode(data, detail, ANY)
-        elif (cls := self._class(detail[0], hint)) is not None and has_own_schema(cls):
-            value = self.decode(data, detail[1], hint_of(cls))
+        elif (cls := self._class(detail[0], hint)) is not None and type_hints.has_own_schema(cls):
+            value = self.decode(data, detail[1], type_hints.hint_of(cls))
         else:
             raise BadValue(f"a {detail[0]} cannot be loaded")
         try:
@@ -227,7 +184,7 @@ class Decoder:
                 if tag == ARRAY and value.dtype.kind in "mMO":  # `tolist` would turn nanoseconds into integers, and keep NaN.
                     return self.decode(*Encoder(self._memory).encode(value, hint), hint)
                 return converted(value.tolist() if tag == ARRAY else value, hint)
-            return as_numpy(value, option) if is_array(option.cls) and not hint.is_ambiguous else value
+            return as_numpy(value, option) if arrays.is_array(option.cls) and not hint.is_ambiguous else value
         except Mismatch as mismatch:
             raise BadValue(mismatch.args[0]) from None
 
@@ -240,7 +197,7 @@ class Decoder:
                 check(value, hint, option)
                 return value
             data, mark = Encoder(self._memory).encode(value, hint)
-            return load_scalar(mark[1]) if mark and mark[0] == PANDAS else self.decode(data, mark, hint)
+            return load_scalar(mark[1]) if mark and mark[0] == value_format.PANDAS else self.decode(data, mark, hint)
         except Mismatch as mismatch:
             raise BadValue(mismatch.args[0]).within(mismatch.path) from None
 
@@ -288,7 +245,7 @@ class Decoder:
         if known := memory.classes.get(tag) or (declared[0] if len(declared) == 1 else None):
             return known
         if module == "numpy":
-            load_numpy()
+            arrays.load_numpy()
         cls = (imported_class if memory.may_import else class_named)(tag, _is_storable)
         if package is not None and not _is_expected(cls, hint, package):
             advice = "declare it in the type hint, or convert the value to a built-in type"
@@ -306,17 +263,17 @@ class Decoder:
             return self._items(data, marks, option, cls)
         if cls is dict:
             return self._mapping(data, detail, marks, option)
-        if cls in PRIMITIVES:
+        if cls in value_format.PRIMITIVES:
             return _primitive(cls, data)
-        if cls not in TAGS and is_record(cls):
+        if cls not in TAGS and type_hints.is_record(cls):
             record = record_for(cls, option)
             if record.is_root or type(marks) is list:
                 detail, marks = _as_fields(data, detail, marks, record)
             return self._record(data, detail or {}, marks or {}, record)
         if issubclass(cls, Enum):
             return member_of(cls, data, detail)
-        if cls in SECRETS or cls in URLS or is_numpy_scalar(cls):
-            _expect(data, *PRIMITIVES)
+        if cls in SECRETS or cls in URLS or arrays.is_numpy_scalar(cls):
+            _expect(data, *value_format.PRIMITIVES)
             return cls(data)
         return self._derived(cls, data, detail or {}, marks, option)
 
@@ -332,9 +289,9 @@ class Decoder:
         elif base in (list, set, deque):
             value = base.__new__(cls)
             base.__init__(value, self._items(data, marks, option, cls), *([detail.get("maxlen")] if base is deque else []))
-        elif base is tuple and is_named_tuple(cls):
-            value = base.__new__(cls, self._tuple_fields(cls, data, detail.get(FIELDS), marks, option))
-        elif base in COLLECTIONS:
+        elif base is tuple and stored_names.is_named_tuple(cls):
+            value = base.__new__(cls, self._tuple_fields(cls, data, detail.get(stored_names.FIELDS), marks, option))
+        elif base in type_hints.COLLECTIONS:
             value = base.__new__(cls, self._items(data, marks, option, cls))
         else:
             _expect(data, base)
@@ -358,7 +315,7 @@ class Decoder:
             raise Mismatch(f"the stored tuple has {len(data)} items, but {cls.__qualname__} has {len(fields)}")
         if migrate is None and (names is None or tuple(names) == fields) and len(data) == len(fields):
             return self._items(data, marks, option, cls)
-        names, own_hints = names or fields, members_of(cls)
+        names, own_hints = names or fields, type_hints.members_of(cls)
         data, marks = dict(zip(names, data, strict=True)), {names[at]: mark for at, mark in (marks or {}).items()}
         if migrate is not None:  # Its mark does not say whether it was stored with its hints.
             migration = self._migration(own_hints, is_declared=option.cls is cls, was_undeclared=True)
@@ -406,7 +363,7 @@ class Decoder:
     def _mapping(self, data: Any, detail: Any, marks: Any, option: Option) -> Any:
         key_hint = option.part(0)
         hint = option.part(1)
-        members = {} if option.parts else members_of(option.source)
+        members = {} if option.parts else type_hints.members_of(option.source)
         if detail and "pairs" in detail:
             keys, items = data
         else:
@@ -431,7 +388,7 @@ class Decoder:
             return value
         if HELD_KEY in marks:
             check_held(value, marks)
-        return with_overlay(value, marks[OVERLAY][1]) if OVERLAY in marks else value
+        return with_overlay(value, marks[value_format.OVERLAY][1]) if value_format.OVERLAY in marks else value
 
     def _assembled(self, data: Any, detail: dict[str, Any], marks: dict[str, Mark], record: RecordSchema) -> Any:
         _expect(data, dict)
@@ -465,7 +422,7 @@ class Decoder:
         if record.is_model:
             value.__pydantic_fields_set__.difference_update(unset, missing, record.excluded)
         if former:
-            unknown[FORMER] = Raw(former, None)
+            unknown[value_format.FORMER] = Raw(former, None)
         if unknown:
             self._memory.unknown[id(value)] = value, unknown
         return value
@@ -492,7 +449,7 @@ class Decoder:
             stored = migration.run(record.migrate, stored)
         if record.is_root or self._is_validated or not record.upgrades:
             return stored
-        unseen = unseen_upgrades(record, detail)
+        unseen = migrations.unseen_upgrades(record, detail)
         stored = self._migrated(stored, record, _without_info(record.upgrades[name] for name in unseen))
         if detail.get("stamp") == record.stamp or len(unseen) == len(record.upgrades):
             return stored
@@ -599,8 +556,8 @@ class Decoder:
                 self._keep_unknown(one, item, None, ANY)
         elif isinstance(value, dict) and type(data) is dict:
             self._keep_unknown([*value.values()], [*data.values()], None, ANY)
-        elif is_record(type(value)) and type(data) is dict and not isinstance(value, pydantic.RootModel):
-            record = record_for(type(value), UNDECLARED)
+        elif type_hints.is_record(type(value)) and type(data) is dict and not isinstance(value, pydantic.RootModel):
+            record = record_for(type(value), type_hints.UNDECLARED)
             fields = record.fields_of(value)
             self._memory.draws += record.draws_for(data)
             if unknown := {name: Raw(one, (marks or {}).get(name)) for name, one in data.items() if name not in fields}:
@@ -636,7 +593,7 @@ def _defaulted(value: Any, data: dict[str, Any], record: RecordSchema) -> list[s
 
 
 def _is_storable(cls: type) -> bool:
-    return issubclass(cls, (Enum, *BASES)) or has_own_schema(cls)
+    return issubclass(cls, (Enum, *BASES)) or type_hints.has_own_schema(cls)
 
 
 def _declared(record: RecordSchema) -> RecordSchema:
@@ -645,14 +602,14 @@ def _declared(record: RecordSchema) -> RecordSchema:
 
 def _is_new(mark: Mark) -> bool:
     """Whether a migration has set this field. It may have used the stored form, which only the field's hint can convert."""
-    return mark is not None and bool(mark[0] == VALIDATED)
+    return mark is not None and bool(mark[0] == value_format.VALIDATED)
 
 
 def _enum_for(detail: Any, hint: Hint) -> type | None:
     """Return the only enum of a union that has the stored member. The hint was no union when the member was stored."""
-    if type(detail) is not dict or MEMBER not in detail:
+    if type(detail) is not dict or stored_names.MEMBER not in detail:
         return None
-    name, *_ = spellings_in(detail[MEMBER])
+    name, *_ = stored_names.spellings_in(detail[stored_names.MEMBER])
     found = [cls for cls in hint.by_class if issubclass(cls, Enum) and name in cls.__members__]
     return found[0] if len(found) == 1 else None
 
@@ -681,7 +638,7 @@ def _declares_only_base(hint: Hint, base: type) -> bool:
     """Whether the hint declares this primitive type, and no class of the user that may be stored as one."""
     others = (one for one in hint.by_class if one not in TAGS)
     has_rivals = hint.is_open or any(issubclass(one, (base, Enum, pydantic.RootModel)) for one in others)
-    return base in PRIMITIVES and base in hint.by_class and not has_rivals
+    return base in value_format.PRIMITIVES and base in hint.by_class and not has_rivals
 
 
 def _durable_option(data: Any, tag: str | None, detail: Any, hint: Hint) -> Option | None:

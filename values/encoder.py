@@ -12,6 +12,7 @@ from typing import Any, Final, Literal
 import msgpack
 import pydantic
 
+from trilogue.values import value_format
 from trilogue.values.advice import advice_for, mismatch_text
 from trilogue.values.class_changes.classes import attributes_of, name_of, warn_if_transient
 from trilogue.values.class_changes.held_names import declares_names, held_marks
@@ -27,72 +28,31 @@ from trilogue.values.class_changes.stand_ins import stand_in_detail
 from trilogue.values.collections.references import DURABLE, DURABLE_CLASSES
 from trilogue.values.comparing.equality import are_equal
 from trilogue.values.conversion import as_numpy, converted, validated
-from trilogue.values.large.size_bounds import (
-    STATE_BOUND_BYTES,
-    FarTooLarge,
-    Placeholders,
-    checked_size,
-    pack_bounded,
-    placeholder_for,
-)
-from trilogue.values.libraries.arrays import (
-    are_equal_arrays,
-    dump_array,
-    dump_objects,
-    has_objects,
-    is_array,
-    is_numpy,
-    is_numpy_scalar,
-)
+from trilogue.values.large import size_bounds
+from trilogue.values.large.size_bounds import FarTooLarge, Placeholders
+from trilogue.values.libraries import arrays
+from trilogue.values.libraries.arrays import is_array
 from trilogue.values.libraries.cells import as_declared, dump_cells, plain_form, plain_table
 from trilogue.values.libraries.pandas_scalars import is_pandas_scalar, scalar_detail, scalar_json
 from trilogue.values.overlay import overlay_of
 from trilogue.values.scalars import SCALARS
 from trilogue.values.tables.kinds import LIBRARY_PREFIXES, annotated_table, kind_of
-from trilogue.values.type_hints.hints import (
-    ANY,
-    CLASSES_CACHED_MAX,
-    COLLECTIONS,
-    UNDECLARED,
-    Hint,
-    Option,
-    has_own_schema,
-    hint_of,
-    is_always_tagged,
-    is_record,
-    members_of,
-)
+from trilogue.values.type_hints import hints as type_hints
+from trilogue.values.type_hints.hints import ANY, UNDECLARED, Hint, Option
 from trilogue.values.type_hints.models import RecordSchema, hints_within, record_of
-from trilogue.values.value_format import (
-    ARRAY,
-    DECLARED,
-    FORMER,
-    LARGE_BYTES_MIN,
-    OVERLAY,
-    PANDAS,
-    PRIMITIVES,
-    TABLE,
-    BadValue,
-    Mark,
-    Memory,
-    Mismatch,
-    Raw,
-    is_secret_class,
-    marks_for,
-    places_in,
-)
+from trilogue.values.value_format import FORMER, PRIMITIVES, Mismatch, is_secret_class, marks_for, places_in
 
 SECRETS: Final = (pydantic.SecretStr, pydantic.SecretBytes)
 URLS: Final = (pydantic.AnyUrl, pydantic.HttpUrl, pydantic.AnyHttpUrl)
-BUILT_IN: Final = (*PRIMITIVES, *COLLECTIONS, OrderedDict, defaultdict, Counter, *SCALARS, *SECRETS, *URLS)
+BUILT_IN: Final = (*PRIMITIVES, *type_hints.COLLECTIONS, OrderedDict, defaultdict, Counter, *SCALARS, *SECRETS, *URLS)
 TAGS: Final[dict[type, str]] = {cls: cls.__name__ for cls in BUILT_IN}
 FACTORIES: Final = {cls.__name__: cls for cls in BUILT_IN if cls.__name__ in ("Decimal", "Counter", "OrderedDict")} | {
-    cls.__name__: cls for cls in (bool, int, float, str, bytes, *COLLECTIONS)
+    cls.__name__: cls for cls in (bool, int, float, str, bytes, *type_hints.COLLECTIONS)
 }
-BASES: Final = (OrderedDict, defaultdict, *COLLECTIONS, int, float, str, bytes)
+BASES: Final = (OrderedDict, defaultdict, *type_hints.COLLECTIONS, int, float, str, bytes)
 """Subclasses of these types can be stored."""
 _MSGPACK_BASES: Final = (*PRIMITIVES, dict, list, tuple)
-type Encoded = tuple[Any, Mark]
+type Encoded = tuple[Any, value_format.Mark]
 
 
 def record_for(cls: type, option: Option) -> RecordSchema:
@@ -106,7 +66,7 @@ def item_hints(cls: type, option: Option, count: int) -> Iterable[Hint]:
             raise Mismatch(f"the tuple has {count} items, but {declared} are declared")
         return parts
     if cls is option.cls and hasattr(cls, "_fields"):
-        return chain(members_of(option.source).values(), repeat(ANY))
+        return chain(type_hints.members_of(option.source).values(), repeat(ANY))
     return repeat(option.part(0))
 
 
@@ -125,8 +85,8 @@ def check(value: Any, hint: Hint, option: Option) -> None:
 def enum_data(member: Enum) -> Any:
     """Return the stored form of an enum member: its value, or its name if the value cannot be stored."""
     try:
-        return member.value if type(member.value) in PRIMITIVES else Encoder(Memory()).encode(member.value, ANY)[0]
-    except BadValue:
+        return member.value if type(member.value) in PRIMITIVES else Encoder(value_format.Memory()).encode(member.value, ANY)[0]
+    except value_format.BadValue:
         return member.name
 
 
@@ -135,17 +95,17 @@ def _is_same(one: Any, other: Any) -> bool:
     cls: Any = type(one)
     if cls is not type(other) or type(getattr(one, "tzinfo", None)) is not type(getattr(other, "tzinfo", None)):
         return False
-    if is_record(cls):
+    if type_hints.is_record(cls):
         return all(_is_same(getattr(one, name), getattr(other, name)) for name in record_for(type(one), Option(cls)).hints)
     if isinstance(one, list | tuple):
         return len(one) == len(other) and all(map(_is_same, one, other))
     if isinstance(one, dict):
         return _is_same([*one.items()], [*other.items()])
     if is_array(cls):  # The overlay restores the dtype. The data stays the serializer's output.
-        return are_equal_arrays(one, other)
-    if not is_always_tagged(cls):  # As for an array, the serializer's output is preferred.
-        with contextlib.suppress(BadValue):
-            return Encoder(Memory()).encode(one, ANY) == Encoder(Memory()).encode(other, ANY)
+        return arrays.are_equal_arrays(one, other)
+    if not type_hints.is_always_tagged(cls):  # As for an array, the serializer's output is preferred.
+        with contextlib.suppress(value_format.BadValue):
+            return Encoder(value_format.Memory()).encode(one, ANY) == Encoder(value_format.Memory()).encode(other, ANY)
     if not any("__eq__" in vars(base) for base in cls.__mro__[:-1]):
         return True
     equal = one == other
@@ -177,11 +137,11 @@ class Encoder:
 
     def __init__(
         self,
-        memory: Memory,
+        memory: value_format.Memory,
         is_careful: bool = False,
         tuples_as_lists: bool = False,
         may_declare: bool = False,
-        bound_bytes: int = STATE_BOUND_BYTES,
+        bound_bytes: int = size_bounds.STATE_BOUND_BYTES,
     ) -> None:
         self._bound_bytes = bound_bytes
         self.built_bytes = 0
@@ -210,7 +170,7 @@ class Encoder:
         if cls in DURABLE_CLASSES or cls in hint.durable:
             return self._collection(value, hint)
         if hint.is_any:
-            if cls is Raw:
+            if cls is value_format.Raw:
                 return value.data, value.mark
             if cls in (bytearray, memoryview):
                 self._count(memoryview(value).nbytes)
@@ -225,7 +185,7 @@ class Encoder:
             return self._tagged(value, hint)
         elif hint.is_custom and (output := self._serialized(value, hint)) is not None:
             return output[0], [None, None, secrets] if (secrets := self._secret_marks(value, hint)) else None
-        if cls not in TAGS and cls.__module__[:6] in LIBRARY_PREFIXES and is_always_tagged(cls):
+        if cls not in TAGS and cls.__module__[:6] in LIBRARY_PREFIXES and type_hints.is_always_tagged(cls):
             return self._pandas_scalar(value, hint) if is_pandas_scalar(cls) else self._table(value, hint)
         option = hint.by_class.get(cls) or hint.option_for(cls)
         if option is None:
@@ -239,13 +199,13 @@ class Encoder:
             marks = None
             self.is_msgpack = False
             self._count(len(data) if type(data) is str else 0)
-        elif cls not in TAGS and is_numpy(cls) and not is_numpy_scalar(cls):
+        elif cls not in TAGS and arrays.is_numpy(cls) and not arrays.is_numpy_scalar(cls):
             return self._array(value, hint, option)
         else:
             built_bytes = self.built_bytes
             try:
                 data, detail, marks = self._contents(value, cls, option)
-            except (BadValue, RecursionError) as error:
+            except (value_format.BadValue, RecursionError) as error:
                 self.built_bytes = built_bytes
                 if (encoded := self._otherwise(value, hint, option, error)) is None:
                     raise
@@ -253,7 +213,7 @@ class Encoder:
         if hint.is_custom and cls in PRIMITIVES and value is not None and any(map(is_secret_class, hint.by_class)):
             marks = marks_for(True)  # Its reader's validators will make it a secret.
         is_implied = hint.implied.get(type(data)) is cls and not hint.is_custom and not self._memory.tags_all
-        if is_implied and not (hint.is_ambiguous and cls in COLLECTIONS):
+        if is_implied and not (hint.is_ambiguous and cls in type_hints.COLLECTIONS):
             return data, None if detail is None and not marks else [None, detail, marks]
         tag = TAGS.get(cls)
         if tag is None:
@@ -279,12 +239,12 @@ class Encoder:
 
     def _is_data(self, value: Any) -> bool:
         try:
-            size_bytes = len(packed := pack_bounded(value, self._bound_bytes))
+            size_bytes = len(packed := size_bounds.pack_bounded(value, self._bound_bytes))
         except TypeError, ValueError, OverflowError:
             return False
         self._count(size_bytes - size_bytes // 8)  # See ``size_bounds`` on floats.
         self.checked = value
-        self.checked_packed = packed if size_bytes < LARGE_BYTES_MIN else None
+        self.checked_packed = packed if size_bytes < value_format.LARGE_BYTES_MIN else None
         return True
 
     def _cells(self, cells: list[Any]) -> tuple[list[Any], Any] | None:
@@ -304,7 +264,7 @@ class Encoder:
         encoded = self.encode(value, untagged)
         memory = copy.copy(self._memory)
         memory.tags_all |= has_serializers
-        with contextlib.suppress(BadValue):
+        with contextlib.suppress(value_format.BadValue):
             encoded = Encoder(memory, self._is_careful, may_declare=True, bound_bytes=self._bound_bytes).encode(value, ANY)
         return encoded
 
@@ -329,20 +289,20 @@ class Encoder:
 
     def _array(self, value: Any, hint: Hint, option: Option) -> Encoded:
         self.is_msgpack = False
-        if option.parts and not is_numpy(option.cls):  # As in `Iterable[str]`.
+        if option.parts and not arrays.is_numpy(option.cls):  # As in `Iterable[str]`.
             return self.encode(value.tolist() if (items := plain_form(value, hint)) is value else items, hint)
         if option.parts and not hint.is_ambiguous:
             value = as_numpy(value, option)
-        if not has_objects(value):
-            buffer, detail = dump_array(value)
-            return self._bytes_of(buffer), [ARRAY, detail, None]
-        items, detail = dump_objects(value, self._count)
+        if not arrays.has_objects(value):
+            buffer, detail = arrays.dump_array(value)
+            return self._bytes_of(buffer), [value_format.ARRAY, detail, None]
+        items, detail = arrays.dump_objects(value, self._count)
         outer, self._tuples_as_lists = self._tuples_as_lists, False
         try:
             data, marks = self._cells(items) or self._each(items, repeat(ANY))
         finally:
             self._tuples_as_lists = outer
-        return data, [ARRAY, detail, marks]
+        return data, [value_format.ARRAY, detail, marks]
 
     def _table(self, value: Any, hint: Hint) -> Encoded:
         from trilogue.values.tables.table_codec import dump_table
@@ -367,7 +327,7 @@ class Encoder:
             data = dump_table(value, encode, self._bytes_of)
         finally:
             self._tuples_as_lists = outer
-        return data, [TABLE, kind_of(type(value)), held_marks(named) or None]
+        return data, [value_format.TABLE, kind_of(type(value)), held_marks(named) or None]
 
     def _pandas_scalar(self, value: Any, hint: Hint) -> Encoded:
         if (plain := as_declared(value, hint)) is not value:
@@ -377,33 +337,33 @@ class Encoder:
                 return self.encode(_converted(value, hint), hint)
             check(value, hint, option)
         self.is_msgpack = False
-        return text, [PANDAS, scalar_detail(value), None]
+        return text, [value_format.PANDAS, scalar_detail(value), None]
 
     def _bytes_of(self, *buffers: memoryview) -> bytes:
         self._count(size_bytes := sum(map(len, buffers)))
-        if self.placeholders is None or size_bytes < LARGE_BYTES_MIN:
+        if self.placeholders is None or size_bytes < value_format.LARGE_BYTES_MIN:
             return b"".join(buffers)
-        return placeholder_for(buffers, self.placeholders)
+        return size_bounds.placeholder_for(buffers, self.placeholders)
 
     def _as_declared(self, value: Any) -> Encoded | None:
         """Encode an undeclared instance with the hints and serializers of its class. Return None if that fails too."""
         cls: type = type(value)
-        if not has_own_schema(cls):
+        if not type_hints.has_own_schema(cls):
             return None
-        if is_record(cls) and (record := record_of(cls, cls, True)).others_of(value) and not record.initializers:
+        if type_hints.is_record(cls) and (record := record_of(cls, cls, True)).others_of(value) and not record.initializers:
             return None  # Nothing would restore its other attributes.
         self._may_declare = False
         try:
-            data, mark = self.encode(value, hint_of(cls))
+            data, mark = self.encode(value, type_hints.hint_of(cls))
         except FarTooLarge:
             raise
-        except BadValue:
+        except value_format.BadValue:
             return None
         finally:
             self._may_declare = True
         self.is_msgpack = False
         self._memory.classes[name := name_of(cls)] = cls
-        return data, [DECLARED, [name, mark], None]
+        return data, [value_format.DECLARED, [name, mark], None]
 
     def _serialized(self, value: Any, hint: Hint) -> tuple[Any, Any] | None:
         output = (serialized(value, hint, omits_unset=True) if self.omits_unset else None) or serialized(value, hint)
@@ -412,7 +372,7 @@ class Encoder:
             self.needs_overlay |= overlay_of(value) != overlay_of(output[1])
         return output
 
-    def _secret_marks(self, value: Any, hint: Hint) -> dict[int, Mark]:
+    def _secret_marks(self, value: Any, hint: Hint) -> dict[int, value_format.Mark]:
         """Return the marks of the secrets in what `_serialized` has returned for this value."""
         if not _may_hold_secrets(hint):
             return {}
@@ -433,13 +393,13 @@ class Encoder:
         outer, self._tuples_as_lists = self._tuples_as_lists, self._tuples_as_lists and isinstance(value, dict | list)
         self.is_msgpack &= isinstance(value, _MSGPACK_BASES)
         try:
-            if cls not in TAGS and is_record(cls):
+            if cls not in TAGS and type_hints.is_record(cls):
                 return self._record(value, record_for(cls, option))
             if isinstance(value, Enum):
                 return enum_data(value), names_of(value), None
             if cls in SECRETS or cls in URLS:
                 return value.get_secret_value() if cls in SECRETS else str(value), None, None
-            if is_numpy_scalar(cls):
+            if arrays.is_numpy_scalar(cls):
                 return value.item(), None, None
             return self._derived(value, cls, option)
         finally:
@@ -459,16 +419,16 @@ class Encoder:
         base: Any = next((one for one in BASES if issubclass(cls, one)), None)
         if base is None:
             advice = advice_for(cls) or "convert it to a dict or a dataclass"
-            raise BadValue(f"a {cls.__module__}.{cls.__qualname__} cannot be stored: {advice}")
+            raise value_format.BadValue(f"a {cls.__module__}.{cls.__qualname__} cannot be stored: {advice}")
         detail: dict[str, Any] = {}
         if issubclass(base, dict):
             data, pairs, marks = self._mapping(dict((OrderedDict if base is OrderedDict else dict).items(value)), option)
             detail |= pairs or {}
-        elif base in COLLECTIONS:
+        elif base in type_hints.COLLECTIONS:
             items = [*base.__iter__(value)]
             if self._memory.sorts_sets and base in (set, frozenset):
                 built_bytes = self.built_bytes
-                checked_size(items, self._bound_bytes)  # The keys are copies.
+                size_bounds.checked_size(items, self._bound_bytes)  # The keys are copies.
                 items.sort(key=lambda item: repr(self.encode(item, option.part(0))))
                 self.built_bytes = built_bytes
             data, marks = self._items(items, option, cls)
@@ -487,11 +447,11 @@ class Encoder:
             if attributes:
                 try:
                     detail["attributes"] = self._attributes(attributes)
-                except BadValue as error:
+                except value_format.BadValue as error:
                     if base not in PRIMITIVES:
                         raise
                     text = f"the attribute {cls.__qualname__}{error.path:.100} cannot be stored"
-                    raise BadValue(f"{text}: declare `{base.__name__}`, or use `{base.__name__}(value)`") from None
+                    raise value_format.BadValue(f"{text}: declare `{base.__name__}`, or use `{base.__name__}(value)`") from None
             if getattr(value, "__dict__", None) is value:
                 detail["is_own_dict"] = True
         return data, detail or None, marks
@@ -518,7 +478,7 @@ class Encoder:
                 if mark is not None:
                     marks[len(data)] = mark
                 data.append(one)
-        except BadValue as error:
+        except value_format.BadValue as error:
             raise error.within(f"[{keys[len(data)] if keys else len(data)!r}]") from None
         return data, marks or None
 
@@ -527,7 +487,7 @@ class Encoder:
         self._count(len(value))
         key_hint = option.part(0)
         hint = option.part(1)
-        members = {} if option.parts else members_of(option.source)
+        members = {} if option.parts else type_hints.members_of(option.source)
         has_plain_keys = not self._is_careful and key_hint.exact.issuperset(map(type, value))
         if has_plain_keys and not members and hint.exact.issuperset(map(type, value.values())):
             return value, None, None
@@ -542,7 +502,7 @@ class Encoder:
         self.is_msgpack = False
         return [keys, items], {"pairs": True}, both
 
-    def _fields(self, fields: dict[str, Any], hints: dict[str, Hint]) -> tuple[dict[str, Any], dict[Any, Mark]]:
+    def _fields(self, fields: dict[str, Any], hints: dict[str, Hint]) -> tuple[dict[str, Any], dict[Any, value_format.Mark]]:
         data = {}
         marks = {}
         is_careful = self._is_careful
@@ -552,7 +512,7 @@ class Encoder:
                 if is_careful or type(one) not in hint.exact:
                     try:
                         data[name], mark = self.encode(one, hint)
-                    except BadValue as error:
+                    except value_format.BadValue as error:
                         raise error.within(f".{name}") from None
                     if mark is not None:
                         marks[name] = mark
@@ -561,7 +521,7 @@ class Encoder:
 
     def _record(self, value: Any, record: RecordSchema) -> tuple[Any, Any, Any]:
         detail: dict[str, Any] = {}
-        marks: dict[Any, Mark] = {}
+        marks: dict[Any, value_format.Mark] = {}
         outer, self.needs_overlay = self.needs_overlay, False
         output = self._serialized(value, record.whole) if record.has_serializers and not self._splits(value, record) else None
         if output is not None:
@@ -577,7 +537,7 @@ class Encoder:
             if len(fields) > len(data) or is_initialized or (record.has_slots and not record.is_closed):
                 self._memory.has_attributes |= record.is_declared
         if self.needs_overlay and (overlay := overlay_of(value)) is not None:
-            marks[OVERLAY] = [None, overlay, None]
+            marks[value_format.OVERLAY] = [None, overlay, None]
         self.needs_overlay = outer
         if (output is not None or record.custom_fields) and (names := _serialized_names(record, output is not None)):
             marks |= held_marks(value, names)
@@ -601,7 +561,7 @@ class Encoder:
             self._fields(record.fields_of(value), record.hints)
         except FarTooLarge:
             raise
-        except BadValue:
+        except value_format.BadValue:
             return False
         finally:
             self.built_bytes = built_bytes
@@ -643,7 +603,7 @@ def serialized(value: Any, hint: Hint, omits_unset: bool = False) -> tuple[Any, 
         return None
 
 
-@lru_cache(CLASSES_CACHED_MAX)
+@lru_cache(type_hints.CLASSES_CACHED_MAX)
 def _untagged(hint: Hint) -> tuple[Hint, bool]:
     """Return the hint without its mark, and whether it has a custom serializer at any depth."""
     untagged = copy.copy(hint)
@@ -651,12 +611,12 @@ def _untagged(hint: Hint) -> tuple[Hint, bool]:
     return untagged, any(one.is_custom for one in hints_within(hint, enters_records=True))
 
 
-@lru_cache(CLASSES_CACHED_MAX)
+@lru_cache(type_hints.CLASSES_CACHED_MAX)
 def _may_hold_secrets(hint: Hint) -> bool:
     return any(not one.options or any(map(is_secret_class, one.by_class)) for one in hints_within(hint, enters_records=True))
 
 
-@lru_cache(CLASSES_CACHED_MAX)
+@lru_cache(type_hints.CLASSES_CACHED_MAX)
 def _serialized_names(record: RecordSchema, is_whole: bool) -> list[str]:
     fields = record.hints if is_whole else record.custom_fields
     return [name for name in fields if declares_names(record.hints[name])]
@@ -666,7 +626,7 @@ def _converted(value: Any, hint: Hint) -> Any:
     """Return an equal value of the declared type, such as 1.0 for 1, or raise `Mismatch`."""
     if type(value) not in PRIMITIVES and (plain := plain_form(value, hint)) is not value:
         return plain
-    exact = value.item() if is_numpy_scalar(type(value)) else value  # numpy would round a large integer to compare it.
+    exact = value.item() if arrays.is_numpy_scalar(type(value)) else value  # numpy would round a large integer to compare it.
     for convert in (converted, validated) if hint.takes_input else (converted,):
         with contextlib.suppress(Mismatch, ValueError, TypeError, OverflowError):
             found = float(value) if type(value) is int and float in hint.by_class else convert(value, hint)
@@ -680,5 +640,5 @@ def _factory_name(factory: Any) -> str | None:
         return None
     sample = factory()
     if FACTORIES.get(name := type(sample).__name__) is not type(sample) or sample != type(sample)():
-        raise BadValue(f"a defaultdict's factory must be one of {', '.join(FACTORIES)}: use a dict and setdefault")
+        raise value_format.BadValue(f"a defaultdict's factory must be one of {', '.join(FACTORIES)}: use a dict and setdefault")
     return name

@@ -7,15 +7,8 @@ from types import BuiltinFunctionType
 from typing import TYPE_CHECKING, Any, Final, cast
 
 from trilogue.values.class_changes.classes import attributes_of, class_named, imported_class, name_of, set_attributes, unlisted
-from trilogue.values.libraries.error_parts import (
-    add_empty_body,
-    describe_http,
-    describe_lines,
-    rebuild_http,
-    with_lines,
-    without_connections,
-    without_credentials,
-)
+from trilogue.values.libraries import error_parts
+from trilogue.values.libraries.error_parts import describe_http, describe_lines, rebuild_http, with_lines, without_connections
 from trilogue.values.value_format import BadValue
 
 if TYPE_CHECKING:
@@ -94,7 +87,7 @@ def bare_instance(cls: type[Exception], args: tuple[Any, ...], text: str, lines:
     BaseException.__init__(error, *args)
     if hasattr(cls, "__getattr__"):
         vars(error)["__notes__"] = []  # Otherwise `add_note` and `traceback` would ask that method.
-        add_empty_body(error)
+        error_parts.add_empty_body(error)
     return error
 
 
@@ -218,7 +211,7 @@ def packed_args(error: BaseException) -> bytes | None:
     """
     if isinstance(error, BaseExceptionGroup):
         return None
-    args = tuple(map(without_credentials, args_of(error)))
+    args = tuple(map(error_parts.without_credentials, args_of(error)))
     if (whole := _packed(args)) or [one if type(one) is str else None for one in args] == [text_of(error, None)]:
         return whole
     return _packed(tuple(one if _packed(one) else _shortened(one) for one in args[:PARTS_MAX]))

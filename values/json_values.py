@@ -27,16 +27,8 @@ from trilogue.values.libraries.cells import plain_table
 from trilogue.values.libraries.pandas_scalars import is_pandas_scalar, scalar_from_text, scalar_json
 from trilogue.values.plain_data import BASE_TYPES, is_foreign, probable_option
 from trilogue.values.tables.kinds import FRAME_KINDS, PANDAS_ARRAY, annotated_table, kind_of
-from trilogue.values.type_hints.hints import (
-    ANY,
-    COLLECTIONS,
-    UNDECLARED,
-    Hint,
-    changed,
-    has_table_schema,
-    is_record,
-    members_of,
-)
+from trilogue.values.type_hints import hints as type_hints
+from trilogue.values.type_hints.hints import ANY, Hint, changed, is_record
 from trilogue.values.type_hints.models import RecordSchema, hints_within
 from trilogue.values.value_format import PRIMITIVES, BadValue, Mark, Memory
 
@@ -100,13 +92,13 @@ def with_exact_times(value: Any) -> Any:
         return value
     if isinstance(value, datetime | timedelta) and is_pandas_scalar(cls):
         return scalar_json(value) if getattr(value, "nanosecond", 0) or getattr(value, "nanoseconds", 0) else value
-    if isinstance(value, COLLECTIONS):
+    if isinstance(value, type_hints.COLLECTIONS):
         parts = [*value, *value.values()] if isinstance(value, dict) else [*value]
         if PRIMITIVES.issuperset(map(type, parts)) or all(map(is_, parts, exact := [*map(with_exact_times, parts)])):
             return value
         return dict(zip(exact, exact[len(value) :], strict=False)) if isinstance(value, dict) else exact
     if is_record(cls):
-        record = record_for(type(value), UNDECLARED)
+        record = record_for(type(value), type_hints.UNDECLARED)
         fields = {name: one for name, one in record.fields_of(value).items() if name in record.hints}
         if (changed := with_exact_times(fields)) is not fields:
             set_attributes(value := copy.copy(value), changed)
@@ -150,7 +142,7 @@ def with_foreign_types(data: Any, hint: Hint) -> Any:
             return with_foreign_types(data, record.hints["root"])
         members = {key: record.hints[name] for key, name in record.names_by_alias.items()}
     else:
-        members = {} if option.parts else members_of(option.source)
+        members = {} if option.parts else type_hints.members_of(option.source)
     if type(data) is dict:
         return {key: _part(one, members.get(key, option.part(1)), f".{key}") for key, one in data.items()}
     if type(data) is list:
@@ -194,7 +186,7 @@ def json_hint(hint: Any) -> Any:
 def _for_json(hint: Any, again: Callable[[Any], Any]) -> Any:
     cls, arguments = get_origin(hint) or hint, get_args(hint)
     if isinstance(cls, type) and (table := annotated_table(cls)) is not None:
-        return hint if has_table_schema(hint) else table
+        return hint if type_hints.has_table_schema(hint) else table
     if cls in (abc.Iterable, abc.Collection):
         return types.GenericAlias(list, again(arguments[0]) if arguments else Any)
     return None

@@ -10,16 +10,8 @@ from trilogue.values.comparing.equality import are_equal
 from trilogue.values.encoder import item_hints, record_for
 from trilogue.values.libraries.arrays import is_array, is_numpy
 from trilogue.values.tables.kinds import kind_of
-from trilogue.values.type_hints.hints import (
-    ANY,
-    CLASSES_CACHED_MAX,
-    Hint,
-    Option,
-    has_own_schema,
-    is_always_tagged,
-    is_record,
-    members_of,
-)
+from trilogue.values.type_hints import hints as type_hints
+from trilogue.values.type_hints.hints import ANY, Hint, Option, is_record
 from trilogue.values.type_hints.models import RecordSchema, hints_within
 from trilogue.values.value_format import PRIMITIVES
 
@@ -28,7 +20,7 @@ BASE_TYPES: Final = {int: "integer", float: "number", str: "string", bytes: "str
 
 def is_foreign(cls: type) -> bool:
     is_derived = issubclass(cls, tuple(BASE_TYPES)) and cls not in PRIMITIVES and not issubclass(cls, Enum)
-    return is_numpy(cls) or is_always_tagged(cls) or (is_derived and not has_own_schema(cls))
+    return is_numpy(cls) or type_hints.is_always_tagged(cls) or (is_derived and not type_hints.has_own_schema(cls))
 
 
 def probable_option(data: Any, hint: Hint) -> Option | None:
@@ -39,7 +31,7 @@ def probable_option(data: Any, hint: Hint) -> Option | None:
             return (True, _fitting_fields(data, record)) if type(data) is dict else (False, 0)
         if is_numpy(option.cls):
             return type(data) is not dict and is_array(option.cls) == (type(data) is list), 0
-        if is_always_tagged(option.cls):
+        if type_hints.is_always_tagged(option.cls):
             return type(data) is (list if kind_of(option.cls) else str), -1
         if is_foreign(option.cls):
             bases = {int: (int, float), float: (float,), str: (str, bytes, bytearray)}.get(type(data), ())
@@ -60,7 +52,7 @@ def _fitting_fields(data: dict[str, Any], record: RecordSchema) -> int:
     return -len(given.keys() ^ record.hints.keys())
 
 
-@lru_cache(CLASSES_CACHED_MAX)
+@lru_cache(type_hints.CLASSES_CACHED_MAX)
 def has_migrations(hint: Hint) -> bool:
     return any(hasattr(cls, "__migrate__") for one in hints_within(hint, enters_records=True) for cls in one.by_class)
 
@@ -84,7 +76,7 @@ def migrated_plain(data: Any, hint: Hint, *, is_input: bool = False) -> Any:
             migrated = fields_from(record.migrate, copy_of_data(fields))
             data = data if are_equal(migrated, fields) else migrated
     else:
-        members = {} if option.parts else members_of(option.source)
+        members = {} if option.parts else type_hints.members_of(option.source)
     if type(data) is dict:
         hints: Any = (members.get(key, ANY if members else option.part(1)) for key in data)
     else:

@@ -29,18 +29,9 @@ from trilogue.bench.harness.baseline import HardwareBaseline, measure_baseline
 from trilogue.bench.harness.cluster_machines import RemoteProcess
 from trilogue.bench.harness.fleet import Freezer
 from trilogue.bench.harness.system import Clients, MeasuredSystem, SystemOptions, running_system, scratch_directory
-from trilogue.bench.load.calls import run_worker
+from trilogue.bench.load import calls, driver
 from trilogue.bench.load.checker import Anomalies
-from trilogue.bench.load.driver import (
-    SENDING,
-    BenchSubprocess,
-    CallerJob,
-    ClientWork,
-    LoadTarget,
-    ProgressUpdate,
-    Report,
-    Shape,
-)
+from trilogue.bench.load.driver import SENDING, ClientWork
 from trilogue.bench.load.machine import SPAN_S_MIN, machine_facts
 from trilogue.bench.output.report import BaselineFigures, Latency, MeasuredRun, Measurement, Progress
 from trilogue.cluster.health.kinds import HealthProblem
@@ -57,7 +48,7 @@ def warm_up_count(messages: int) -> int:
     return min(limits.WARM_UP_MESSAGES, max(1, messages // 10))
 
 
-type Fault = Callable[[Trial, Shape], Measurement]
+type Fault = Callable[[Trial, driver.Shape], Measurement]
 """Runs a workload once, and disturbs it: with kills, or with another user's load."""
 
 
@@ -73,7 +64,7 @@ class Entrant:
     name: str = "trilogue"
     skips: Collection[str] = ()  # the workloads that it does not run
     faults: Mapping[str, Fault] = field(default_factory=dict)
-    warm_up: tuple[Shape, float] | None = None  # a first workload and its seconds; it is verified, but not reported
+    warm_up: tuple[driver.Shape, float] | None = None  # a first workload and its seconds; it is verified, but not reported
     deferral_s: float = 0.0  # how long the system may rest after a turn, before its background work begins
     size: int = 1  # multiplies the callers and sessions of each workload
     machines: int = 0  # how many machines add to the system's idle processor time
@@ -84,7 +75,7 @@ class Entrant:
 class Stage:
     """Workloads that run on one set of clients. `conditions` hold during the rounds."""
 
-    workloads: Sequence[Shape]
+    workloads: Sequence[driver.Shape]
     entrants: Sequence[Entrant]
     conditions: AbstractContextManager[object] = field(default_factory=nullcontext)
 
@@ -143,15 +134,15 @@ class Bench:
         """Return the scenario of loads that know their own messages, and send them in a single job."""
         return Scenario([Stage([SENDING], [Entrant(self.clients(loads, system.clients()), **entrant)])], settings, system)
 
-    def start_workers(self, stack: ExitStack, place: Clients, count: int, target: LoadTarget, app: str) -> list[int]:
+    def start_workers(self, stack: ExitStack, place: Clients, count: int, target: driver.LoadTarget, app: str) -> list[int]:
         """Start workers of one of the `APPS`, and return their PIDs once they are ready. Raises `Unavailable`."""
         self.progress.phase("starting the workers")
-        workers = [place.start(stack, run_worker, target, app) for _ in range(count)]
+        workers = [place.start(stack, calls.run_worker, target, app) for _ in range(count)]
         return next_reports(workers, self.progress, self.options.timeout_s)
 
     def call[Value](self, work: Callable[..., Coroutine[Any, Any, Value]], *arguments: object) -> Value:
         """Return the result of ``work(parent, *arguments)``, which runs in a subprocess."""
-        with BenchSubprocess(work, *arguments) as worker:
+        with driver.BenchSubprocess(work, *arguments) as worker:
             result: Value = next_reports([worker], self.progress)[0]
             return result
 
@@ -179,7 +170,7 @@ class Bench:
             raise Unavailable(f"nothing was measured: {'; '.join(reasons)}")
         floor_ns = np.array(floor.small_frames_ns)
         return MeasuredRun(
-            report=Report.total(measurements, verdict=Anomalies.total(verdicts.values())),
+            report=driver.Report.total(measurements, verdict=Anomalies.total(verdicts.values())),
             measured=measured,
             verdicts=verdicts,
             failures=failures,
@@ -268,7 +259,7 @@ class _Participant:
     def finish(self, turns: Mapping[str, Sequence[Measurement]]) -> None:
         """Run the workloads that had no `turns`, verify everything, and stop the clients."""
 
-        def undisturbed(trial: Trial, shape: Shape) -> Measurement:
+        def undisturbed(trial: Trial, shape: driver.Shape) -> Measurement:
             return trial.run(shape, self._scenario.seconds)
 
         with self.stack:
@@ -343,7 +334,7 @@ class Rounds:
 # ------------------------------------------------------------------ the clients
 
 
-type ClientProcess = BenchSubprocess | RemoteProcess
+type ClientProcess = driver.BenchSubprocess | RemoteProcess
 
 
 def shares_of(serve: ClientWork, processes: int, **options: object) -> list[ClientWork]:
@@ -371,7 +362,7 @@ class Trial:
 
     def run(
         self,
-        shape: Shape,
+        shape: driver.Shape,
         seconds: float = 0.0,
         victims: Sequence[int] = (),
         meanwhile: Callable[[Sequence[ClientProcess]], None] = lambda _: None,
@@ -384,9 +375,9 @@ class Trial:
         prefix = f"{self._prefix}w{len(self._measurements)}-"
         stop_meter, metered_until_s = self._clients.start_meter(), time.monotonic() + SPAN_S_MIN
         for worker, start_ns in zip(self._workers, self._clients.common_start_ns(), strict=True):
-            worker.send(CallerJob(shape, prefix, start_ns, seconds, victims))
+            worker.send(driver.CallerJob(shape, prefix, start_ns, seconds, victims))
         meanwhile(self._workers)
-        reports: list[Report] = next_reports(self._workers, self._progress, seconds + limits.STUCK_S)
+        reports: list[driver.Report] = next_reports(self._workers, self._progress, seconds + limits.STUCK_S)
         time.sleep(max(0.0, metered_until_s - time.monotonic()))  # A short turn counts too: its error evens out in the total.
         cpu_s = {"client": sum(report.cpu_s.get("client") or 0.0 for report in reports), **stop_meter()}
         self._proceed(limits.STUCK_S)
@@ -429,7 +420,7 @@ def next_reports(
 
     Raises `Unavailable` if a worker is silent for `silence_s`, or if all report the same progress for `stuck_s`.
     """
-    found, latest, silent = dict[int, Any](), dict[int, ProgressUpdate](), object()
+    found, latest, silent = dict[int, Any](), dict[int, driver.ProgressUpdate](), object()
     since = time.monotonic()
     # The workers are read in turns, because a worker whose reports are not read would eventually block.
     while waiting := [k for k in range(len(workers)) if k not in found]:
@@ -437,7 +428,7 @@ def next_reports(
             report = next(workers[k].reports(silence_s), silent)
             if report is silent and not workers[k].ended:
                 raise Unavailable(f"{progress.now}: a client was silent for {silence_s:.0f} s")
-            if not isinstance(report, ProgressUpdate):
+            if not isinstance(report, driver.ProgressUpdate):
                 found[k], since = workers[k].result if report is silent else report, time.monotonic()
                 continue
             if report != latest.get(k):

@@ -26,19 +26,9 @@ from trilogue.actors.protocol.errors import Overloaded, Unavailable
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.runtime.tasks import for_each
 from trilogue.bench import limits
+from trilogue.bench.load import driver, sending
 from trilogue.bench.load.checker import Anomalies, LogChecker, Verdicts
-from trilogue.bench.load.driver import (
-    CallerJob,
-    DiskBudget,
-    LoadTarget,
-    Parent,
-    Report,
-    Shape,
-    TimedShare,
-    failing_as_unavailable,
-    jobs_of,
-)
-from trilogue.bench.load.sending import pages_of, post_many_when_room
+from trilogue.bench.load.driver import CallerJob, DiskBudget, LoadTarget, Parent, Report, Shape, TimedShare
 from trilogue.bench.load.workload import SENDER_LABEL, TRAFFIC, Bodies, Noise, Traffic, Workload
 from trilogue.client import Ack, Client
 
@@ -162,7 +152,7 @@ class _TrilogueConnection(LogConnection):
             name, values = labels
             options = {"sender": values} if name == SENDER_LABEL else {"headers": [{name: value} for value in values]}
         pairs = [(session, body) for session, _, body in burst]
-        return self._bulk_positions(await post_many_when_room(self._client, pairs, **options))
+        return self._bulk_positions(await sending.post_many_when_room(self._client, pairs, **options))
 
     async def bookmark(self) -> str:
         async with self._client.follow("*", "now") as reader:
@@ -190,7 +180,7 @@ class _TrilogueConnection(LogConnection):
 
     async def read(self, sessions: Collection[str], visit: Visitor) -> None:
         async def read_session(session: str) -> None:
-            async for page in pages_of(self._client, session):
+            async for page in sending.pages_of(self._client, session):
                 for message in page:
                     visit(session, message.seq, message.body)
 
@@ -415,9 +405,9 @@ async def serve(
     has_readers = any(shape.reads for shape in shapes)
     latest: dict[str, tuple[Receipts, str, str]] = {}  # each workload's last job: its messages, prefix and bookmark
     bookmark = ""  # from after the previous job, which is at least a warm-up
-    with failing_as_unavailable("a request"):
+    with driver.failing_as_unavailable("a request"):
         async with endpoint.connect() as connection:
-            async for job in jobs_of(parent):
+            async for job in driver.jobs_of(parent):
                 if job.shape.reads:
                     parent.send(await ReadingShare(connection, *latest[job.shape.reads], job).run())
                     continue

@@ -30,8 +30,7 @@ from trilogue.bench.load.driver import ClientWork, LoadTarget, Shape
 from trilogue.bench.output import plots
 from trilogue.bench.output.comparison import ComparedSystem, Comparison
 from trilogue.bench.output.report import BenchOutcome, MeasuredRun, Measurement
-from trilogue.bench.peers import on_restate
-from trilogue.bench.peers.on_ray import plain_actor, plain_tasks
+from trilogue.bench.peers import on_ray, on_restate
 from trilogue.cluster.terminal import write_lines
 
 TRILOGUE, RESTATE, RAY_ACTOR, RAY_TASKS = "trilogue", "Restate", "Ray actor", "Ray tasks"
@@ -121,7 +120,7 @@ class _Plan:
     def _on_plain_actor(self) -> Iterator[Trial]:
         options = self.bench.options
         with (
-            plain_actor(options.timeout_s, is_own_ray=options.ray_address is None) as (endpoint, pid),
+            on_ray.plain_actor(options.timeout_s, is_own_ray=options.ray_address is None) as (endpoint, pid),
             self.bench.clients(self._loads(call_counters, endpoint), LocalClients({"worker": [pid]})) as trial,
         ):
             yield trial
@@ -129,7 +128,7 @@ class _Plan:
     def _on_plain_tasks(self, shapes: Sequence[Shape]) -> list[Entrant]:
         if FAN_OUT not in shapes:
             return []
-        if (endpoint := plain_tasks(is_own_ray=self.bench.options.ray_address is None)) is None:
+        if (endpoint := on_ray.plain_tasks(is_own_ray=self.bench.options.ray_address is None)) is None:
             write_lines("trilogue: the fan-out does not run as plain Ray tasks, because Ray has no free CPU", stderr=True)
             return []
         clients = self.bench.clients(shares_of(call_workflows, 1, connect=endpoint), LocalClients({}))

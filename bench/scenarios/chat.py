@@ -20,7 +20,6 @@ from trilogue.bench.harness.runner import Bench, Entrant, Fault, Scenario, Stage
 from trilogue.bench.harness.system import LocalClients
 from trilogue.bench.load import callers
 from trilogue.bench.load import neighbours as users
-from trilogue.bench.load.callers import CALLERS, CLOSED_LOOPS, WARM_UP, trilogue_endpoint
 from trilogue.bench.load.checker import Anomalies
 from trilogue.bench.load.driver import BenchSubprocess, Report, Shape
 from trilogue.bench.load.neighbours import OPERATIONS, Footprint, HeavyReport, LightReport, Timing
@@ -32,20 +31,20 @@ from trilogue.bench.output.report import BenchOutcome, Measurement, figure, tabl
 def chat(bench: Bench, *, workloads: Collection[str], seconds: int, processes: int | None) -> BenchOutcome:
     if "neighbours" in workloads:
         return _neighbours(bench, seconds)
-    shapes = [shape for shape in CLOSED_LOOPS if shape.name in workloads]
+    shapes = [shape for shape in callers.CLOSED_LOOPS if shape.name in workloads]
     with bench.system() as system:
         place, budget = system.clients(), system.target.budget
         processes = processes or min(place.machines, limits.CALLER_PROCESSES_MAX)
         share = budget and budget.share(processes, sum(shape.sessions for shape in shapes))
         loads = shares_of(
-            callers.serve, processes, endpoint=trilogue_endpoint(replace(system.target, budget=share)), seed=bench.seed
+            callers.serve, processes, endpoint=callers.trilogue_endpoint(replace(system.target, budget=share)), seed=bench.seed
         )
-        entrant = Entrant(bench.clients(loads, place, system.prefix), warm_up=(WARM_UP, seconds / 3))
+        entrant = Entrant(bench.clients(loads, place, system.prefix), warm_up=(callers.WARM_UP, seconds / 3))
         settings = {"seconds_each": seconds, "processes": processes, "body_bytes": limits.BODY_BYTES, "seed": bench.seed}
         run = bench.run(Scenario([Stage(shapes, [entrant])], settings, system, seconds=seconds))
     measured = run.measured[entrant.name]
     result = run.result("chat", workloads=[one.as_json() for one in measured.values()])
-    first = measured.get(CALLERS.name, measured[shapes[0].name])
+    first = measured.get(callers.CALLERS.name, measured[shapes[0].name])
     ours = ComparedSystem(entrant.name, RELEASE, f"all copies ({system.target.copies}) are synced", measured)
     return run.outcome(
         result, f"{first.per_s:,.0f}/s ({first.shape.title})", **Comparison(shapes, [ours], "an ack").presentation()

@@ -10,9 +10,8 @@ from trilogue.bench import limits
 from trilogue.bench.harness.runner import Bench, warm_up_count
 from trilogue.bench.harness.system import cpu_percents, empty_actors, until_idle
 from trilogue.bench.load import handlers as group
+from trilogue.bench.load import sending, workload
 from trilogue.bench.load.driver import SENDING
-from trilogue.bench.load.sending import send_all
-from trilogue.bench.load.workload import evenly
 from trilogue.bench.output import plots
 from trilogue.bench.output.report import BenchOutcome, Latency
 
@@ -21,7 +20,7 @@ def handlers(bench: Bench, *, messages: int, sessions: int, probes: int, kills: 
     warm_up, progress = warm_up_count(messages), bench.progress
     settings = {"sessions": sessions, "body_bytes": limits.BODY_BYTES, "workers": 2, "seed": bench.seed}
     plain, handled = (
-        evenly(warm_up + messages, sessions, limits.BODY_BYTES, bench.seed, name) for name in ("plain/", group.PREFIX)
+        workload.evenly(warm_up + messages, sessions, limits.BODY_BYTES, bench.seed, name) for name in ("plain/", group.PREFIX)
     )
     with bench.system() as system:
         target = system.target
@@ -39,7 +38,7 @@ def handlers(bench: Bench, *, messages: int, sessions: int, probes: int, kills: 
             bench.call(group.first_handled, target)
             restart_s = time.monotonic() - began_s
         until_idle(system, progress)
-        load = partial(send_all, target=target, workload=plain, warm_up=warm_up, reads_back=False)
+        load = partial(sending.send_all, target=target, workload=plain, warm_up=warm_up, reads_back=False)
         with bench.clients([load], system.clients()) as trial:
             plain_per_s = trial.run(SENDING).per_s
             run.report.verdict.add(trial.verify())

@@ -11,7 +11,6 @@ from trilogue.bench import limits
 from trilogue.bench.harness.runner import Bench, Entrant, Scenario, Stage, Trial, shares_of, turn_seconds
 from trilogue.bench.harness.system import LocalClients, scratch_directory
 from trilogue.bench.load import callers
-from trilogue.bench.load.callers import CLOSED_LOOPS, WARM_UP
 from trilogue.bench.load.driver import Shape
 from trilogue.bench.load.workload import OPEN_ORDERS, ROOMS
 from trilogue.bench.output import plots
@@ -34,9 +33,9 @@ REAL_TRAFFIC: Final = (
     Shape("orders", "order events with a header, in bulk", "bulk", 1, OPEN_ORDERS),
     Shape("read-orders", "reading the order events", "reading", 1, OPEN_ORDERS, reads="orders"),
 )
-SHAPES: Final = (*CLOSED_LOOPS, PIPELINED, FAILOVER, COLD_READS, BULK, READ_BULK, *REAL_TRAFFIC)
+SHAPES: Final = (*callers.CLOSED_LOOPS, PIPELINED, FAILOVER, COLD_READS, BULK, READ_BULK, *REAL_TRAFFIC)
 """The order of the results, which programs may rely on."""
-RUNNING_ORDER: Final = (*CLOSED_LOOPS, COLD_READS, PIPELINED, BULK, READ_BULK, *REAL_TRAFFIC, FAILOVER)
+RUNNING_ORDER: Final = (*callers.CLOSED_LOOPS, COLD_READS, PIPELINED, BULK, READ_BULK, *REAL_TRAFFIC, FAILOVER)
 BEFORE_KILL_S: Final = 1.0
 COLOURS: Final = {"default": "#b4bcc6", "syncing": plots.QUIET}
 
@@ -98,7 +97,7 @@ class _Configured:
             name=self.name,
             skips=self.peer.unsupported,
             faults={FAILOVER.name: kill_leader},
-            warm_up=(WARM_UP, self.warm_up_s),
+            warm_up=(callers.WARM_UP, self.warm_up_s),
             deferral_s=self.peer.deferral_s,
         )
 

@@ -25,21 +25,10 @@ from trilogue.bench.harness.fleet import Fleet, Freezer, SystemProcesses, real_f
 from trilogue.bench.harness.runner import Bench, Entrant, Scenario, Stage, Trial, shares_of
 from trilogue.bench.harness.system import LocalClients, MeasuredSystem, pids_of, running_system
 from trilogue.bench.load import callers
-from trilogue.bench.load.callers import trilogue_endpoint
 from trilogue.bench.load.calls import call_counters, connect_counters
 from trilogue.bench.load.driver import CLIENT_CALLS, ClientWork, LoadTarget, Shape
-from trilogue.bench.output import plots
-from trilogue.bench.output.report import (
-    RATIO_NOTE,
-    BenchOutcome,
-    BenchResult,
-    MeasuredRun,
-    Measurement,
-    RoundRatio,
-    figure,
-    table_of,
-    verdict_cell,
-)
+from trilogue.bench.output import plots, report
+from trilogue.bench.output.report import BenchOutcome, BenchResult, MeasuredRun, Measurement, RoundRatio, table_of
 from trilogue.cluster.status_types import SystemStatus
 from trilogue.cluster.terminal import write_lines
 
@@ -147,7 +136,7 @@ class _Group:
     def _loads(self, target: LoadTarget, shape: Shape) -> list[ClientWork]:
         if shape.kind == "call":
             return shares_of(call_counters, self.size, connect=partial(connect_counters, target))
-        return shares_of(callers.serve, self.size, endpoint=trilogue_endpoint(target), seed=self._bench.seed)
+        return shares_of(callers.serve, self.size, endpoint=callers.trilogue_endpoint(target), seed=self._bench.seed)
 
     def _statuses(self) -> list[SystemStatus]:
         return [system.status() for system in self.systems]
@@ -256,13 +245,13 @@ class _Curve:
             used = [point.cpu_us(role) for role in point.total.cpu_s]
             table.add_row(
                 label,
-                figure(point.per_s),
-                f"{figure(min(point.total.rates))}–{figure(max(point.total.rates))}",
+                report.figure(point.per_s),
+                f"{report.figure(min(point.total.rates))}–{report.figure(max(point.total.rates))}",
                 "" if point is first else point.beside(first).text,
                 f"{point.machines / first.machines:.1f}",
-                figure(None if None in used else sum(filter(None, used))),
+                report.figure(None if None in used else sum(filter(None, used))),
                 "–" if point.failovers is None else str(point.failovers),
-                verdict_cell(point.total.verdict),
+                report.verdict_cell(point.total.verdict),
             )
         return table
 
@@ -294,7 +283,7 @@ def _outcome(run: MeasuredRun, fleet: Fleet, groups: Sequence[_Group], shapes: S
         replace(result, rows=rows, settings=settings),
         _summary(fleet, curves),
         read=f"{counted(run.report.messages, 'operation')} verified",
-        tables=[Text(fleet.description), *(curve.table() for curve in curves), Text(RATIO_NOTE, "dim")],
+        tables=[Text(fleet.description), *(curve.table() for curve in curves), Text(report.RATIO_NOTE, "dim")],
         panels=[curve.panel(axis) for curve in curves],
         widths=(1,) * len(curves),
     )

@@ -9,28 +9,9 @@ import typer
 
 from trilogue.actors.printable import printable_block
 from trilogue.actors.protocol.errors import UsageError
-from trilogue.cli.commands.failed_calls import (
-    CallOptions,
-    ErrorType,
-    Method,
-    Since,
-    Until,
-    need_failed_status,
-    print_failed_calls,
-)
-from trilogue.cli.commands.options import (
-    Address,
-    Commands,
-    Data,
-    Json,
-    flag,
-    named_by,
-    option,
-    read_standard_input,
-    seconds_option,
-)
+from trilogue.cli.commands import failed_calls, options, sessions
+from trilogue.cli.commands.options import Address, Commands, Data, Json, option, seconds_option
 from trilogue.cli.commands.output import FAILURE, end_with, json_lines, print_table
-from trilogue.cli.commands.sessions import local_time
 from trilogue.cluster.running.locate import locate
 from trilogue.cluster.terminal import json_text, reporting_interruption, run, shell_command_line, write_lines
 from trilogue.commits.calls.continuations import resumed_text
@@ -59,8 +40,8 @@ def call(
     ] = None,
     key: Annotated[str | None, option("KEY", "For 24 hours, a repeated call gets the original's result.", "--key")] = None,
     timeout: Timeout = 60.0,
-    no_wait: Annotated[bool, flag("Only store the call; `trilogue result` fetches its result.", "--no-wait")] = False,
-    one_way: Annotated[bool, flag("Only store the call, and keep no result.", "--one-way")] = False,
+    no_wait: Annotated[bool, options.flag("Only store the call; `trilogue result` fetches its result.", "--no-wait")] = False,
+    one_way: Annotated[bool, options.flag("Only store the call, and keep no result.", "--one-way")] = False,
     address: Address = None,
     data: Data = None,
     json: Json = False,
@@ -74,14 +55,14 @@ def call(
     )
     system = locate(address, data)
     with reporting_interruption("reading standard input", "nothing was sent"):
-        given: list[str] | list[bytes] = [read_standard_input()] if words == ["-"] else words
+        given: list[str] | list[bytes] = [options.read_standard_input()] if words == ["-"] else words
     mode: actor_calls.Mode = "one-way" if one_way else "start" if no_wait else "wait"
     wanted = actor_calls.CommandLineCall(class_name, actor_id, method, given, mode, key)
     with reporting_interruption("waiting for the call", "it may still run, so repeat it only with the same --key"):
         report = run(actor_calls.call(system, wanted, timeout))
 
     def fetch_command(seq: int) -> str:
-        return shell_command_line("result", *named_by(address, data), names=(f"{class_name}/{actor_id}", seq))
+        return shell_command_line("result", *options.named_by(address, data), names=(f"{class_name}/{actor_id}", seq))
 
     _end_call(report, json, None if one_way else fetch_command)
 
@@ -115,7 +96,7 @@ def progress(
         report = run(actor_calls.progress(locate(address, data), *wanted))
     lines = [f"status      {report['status']}"]
     lines += [f"waits for   {', '.join(report['waits_for'])}"] if report["waits_for"] else []
-    lines += [f"due         {local_time(1000 * report['due_ms'])}"] if report["due_ms"] else []
+    lines += [f"due         {sessions.local_time(1000 * report['due_ms'])}"] if report["due_ms"] else []
     lines += [f"last event  {json_text(report['last_event']['value'])}"] if report["last_event"] else []
     end_with(report, json, lines)
 
@@ -155,7 +136,7 @@ def timeline(
     class_name, actor_id, _ = _parsed([actor, shifted], "", 0, 0)
     with reporting_interruption("reading the timeline"):
         found = run(actor_calls.timeline(locate(address, data), class_name, actor_id, before, limit, shortens=not json))
-    end_with(found, json, timeline_lines(found, named_by(address, data)))
+    end_with(found, json, timeline_lines(found, options.named_by(address, data)))
 
 
 @app.command(help="List the first unfinished call of each actor and what it waits for, or the calls that have failed.")
@@ -174,10 +155,10 @@ def calls(
         str | None, option("KIND[:NAME]", "Only calls that wait for a signal, sleep, actor or limit, such as signal:approval.")
     ] = None,
     limit: Annotated[int, option("N", "Print at most N calls.", min=1, max=1_000_000)] = 100,
-    method: Method = None,
-    error_type: ErrorType = None,
-    since: Since = None,
-    until: Until = None,
+    method: failed_calls.Method = None,
+    error_type: failed_calls.ErrorType = None,
+    since: failed_calls.Since = None,
+    until: failed_calls.Until = None,
     address: Address = None,
     data: Data = None,
     json: Json = False,
@@ -187,15 +168,15 @@ def calls(
 
     actor = only if only and "/" in only else None
     class_name = actor.partition("/")[0] if actor else only
-    selection = CallOptions(class_name, method, error_type, since, until)
-    need_failed_status([name for name in selection.options() if name not in ("--class", "--method")], status)
+    selection = failed_calls.CallOptions(class_name, method, error_type, since, until)
+    failed_calls.need_failed_status([name for name in selection.options() if name not in ("--class", "--method")], status)
     query = CallQuery(
         {}, status, waits_for, None, lambda _, session: actor in (None, session), method, error_type, since, until
     )
     with reporting_interruption("listing the calls"):
         report = run(actor_calls.calls(locate(address, data), class_name, query, limit))
     if status == FAILED:
-        show = partial(print_failed_calls, selection=selection, named=named_by(address, data), actor=actor)
+        show = partial(failed_calls.print_failed_calls, selection=selection, named=options.named_by(address, data), actor=actor)
         end_with(report, json, show if report["calls"] else "no failed call matches")
     end_with(report, json, _print_calls if report["calls"] else "no unfinished call matches")
 
@@ -257,7 +238,7 @@ def _print_calls(report: dict[str, Any]) -> None:
         waits = ", ".join(one["waits_for"][:WAITS_SHOWN_MAX]) + (", …" if one["waits_for"][WAITS_SHOWN_MAX:] else "")
         if one.get("needs_choice"):
             waits = "--anyway or --afresh"
-        times = (one[key] and local_time(1000 * one[key]) for key in ("at_ms", "due_ms"))
+        times = (one[key] and sessions.local_time(1000 * one[key]) for key in ("at_ms", "due_ms"))
         cells = [one["class"], one["id"], one["seq"], one["method"], one["status"], waits, *times, one["queued"]]
         return one["status"] not in HELD_UP or one["status"] == CallStatus.PAUSED, cells
 

@@ -10,19 +10,8 @@ from typing import TYPE_CHECKING, Annotated, Any, NoReturn
 import typer
 
 from trilogue.actors.protocol.errors import Unavailable, UsageError, counted
-from trilogue.cli.commands.options import (
-    Address,
-    Commands,
-    Data,
-    Json,
-    Yes,
-    flag,
-    named_by,
-    named_path,
-    named_place,
-    option,
-    time_option,
-)
+from trilogue.cli.commands import options
+from trilogue.cli.commands.options import Address, Commands, Data, Json, Yes, flag, named_place, option
 from trilogue.cli.commands.output import PROBLEMS_SHOWN, confirms, console, end_with, long_work, print_lines
 from trilogue.client.paths import absolute_data_path
 from trilogue.cluster.config.keep_rules import NONE
@@ -183,10 +172,10 @@ def _print_backed_up(report: dict[str, Any]) -> None:
 )
 def restore(
     source: Annotated[str, typer.Argument(metavar="FROM", help="The backup: a directory or a URL.", parser=named_place)],
-    data: Annotated[Path, option("DIR", "An empty or new directory for the data.", "--data", parser=named_path)],
+    data: Annotated[Path, option("DIR", "An empty or new directory for the data.", "--data", parser=options.named_path)],
     json: Json = False,
     at: Annotated[
-        Any, time_option("Restore the newest snapshot up to TIME: 2030-01-31T09:30Z, '10:30 UTC', or an age: 2h.")
+        Any, options.time_option("Restore the newest snapshot up to TIME: 2030-01-31T09:30Z, '10:30 UTC', or an age: 2h.")
     ] = None,
     later: Annotated[
         list[str] | None,
@@ -326,7 +315,7 @@ def rescue(
         report = run(rescue_system(system, lost or [], confirm, console(stderr=True).write_line, accept_loss=accept_loss))
     if report is None:
         raise Unavailable("nothing was changed")
-    end_with(report, json, lambda _: _print_rescued(report, named_by(address, data)), report["ok"])
+    end_with(report, json, lambda _: _print_rescued(report, options.named_by(address, data)), report["ok"])
 
 
 def _rescue_stopped(data: Path, *, accept_loss: bool, yes: bool, json: bool) -> NoReturn:

@@ -8,18 +8,8 @@ from typing import Annotated
 import typer
 
 from trilogue.actors.protocol.errors import counted
-from trilogue.cli.commands.options import (
-    Address,
-    Commands,
-    Data,
-    Json,
-    days_option,
-    flag,
-    named_by,
-    named_path,
-    option,
-    seconds_option,
-)
+from trilogue.cli.commands import options
+from trilogue.cli.commands.options import Address, Commands, Data, Json, named_path
 from trilogue.cli.commands.output import end_with, print_table, step_progress
 from trilogue.cli.operations.nodes import MachineStatus, drain_machine, machines_of
 from trilogue.client.paths import absolute_data_path
@@ -34,8 +24,8 @@ app = Commands()
 @app.command(help="Issue or renew the TLS certificate of the system or of a client. Creates a private CA if needed.")
 def certs(
     directory: Annotated[Path, typer.Argument(metavar="DIR", help="Directory for the certificates.", parser=named_path)],
-    client: Annotated[str | None, option("NAME", "Issue a certificate for this client, for `up --mutual`.")] = None,
-    days: Annotated[int, days_option("Validity, such as 90 (days), 2w or 1y.", least=1, most=3_650)] = 365,
+    client: Annotated[str | None, options.option("NAME", "Issue a certificate for this client, for `up --mutual`.")] = None,
+    days: Annotated[int, options.days_option("Validity, such as 90 (days), 2w or 1y.", least=1, most=3_650)] = 365,
     json: Json = False,
 ) -> None:
     from trilogue.cli.operations.certs import issue_and_compare
@@ -56,8 +46,8 @@ def certs(
     """
 )
 def node(
-    head: Annotated[str, option("HOST[:PORT]", "The address of the machine that runs Ray's head. Default port: 6379.")],
-    data: Annotated[Path, option("DIR", "The system's data directory, which need not exist yet.", parser=named_path)],
+    head: Annotated[str, options.option("HOST[:PORT]", "The address of the machine that runs Ray's head. Default port: 6379.")],
+    data: Annotated[Path, options.option("DIR", "The system's data directory, which need not exist yet.", parser=named_path)],
     ray_options: Annotated[
         list[str] | None, typer.Argument(metavar="[-- OPTION...]", help="Further options for `ray start`, such as --labels.")
     ] = None,
@@ -88,8 +78,8 @@ def _machine_row(one: MachineStatus) -> tuple[bool, Sequence[object]]:
 @app.command(help="Move everything off a machine while the system runs, and wait until done. Exit code 1: not empty yet.")
 def drain(
     machine: Annotated[str, typer.Argument(metavar="MACHINE", help="The machine's address in `trilogue nodes`.")],
-    undo: Annotated[bool, flag("Return the machine to service.", "--undo")] = False,
-    timeout: Annotated[float, seconds_option("How long to wait, such as 600 (seconds) or 2h.", least=1)] = 3600.0,
+    undo: Annotated[bool, options.flag("Return the machine to service.", "--undo")] = False,
+    timeout: Annotated[float, options.seconds_option("How long to wait, such as 600 (seconds) or 2h.", least=1)] = 3600.0,
     address: Address = None,
     data: Data = None,
     json: Json = False,
@@ -99,5 +89,5 @@ def drain(
         found = run(drain_machine(locate(address, data), machine, undo=undo, timeout_s=timeout, progress=progress))
     if undo:
         end_with(found, json, f"{machine} is back in service: stores and SessionActors return to it automatically")
-    back = shell_command_line("drain", *named_by(address, data), "--undo", machine)
+    back = shell_command_line("drain", *options.named_by(address, data), "--undo", machine)
     end_with(found, json, f"{machine} is empty and can be removed; `{back}` returns it to service")

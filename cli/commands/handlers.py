@@ -10,24 +10,11 @@ import typer
 
 from trilogue.actors.protocol.errors import UsageError, counted
 from trilogue.actors.runtime.process import rare_collections
-from trilogue.cli.commands import retrying
-from trilogue.cli.commands.failed_calls import (
-    CallOptions,
-    ClassName,
-    Confirmation,
-    ErrorType,
-    Method,
-    Since,
-    Until,
-    need_failed_status,
-    resumed_in_words,
-)
-from trilogue.cli.commands.handlers_text import check_in_words, print_groups
+from trilogue.cli.commands import failed_calls, handlers_text, retrying
 from trilogue.cli.commands.options import Address, Commands, Data, Json, Yes, flag, named_by, option
 from trilogue.cli.commands.output import PROBLEMS_SHOWN, end_with, print_lines
 from trilogue.cli.commands.retrying import AppOrActor, RetryCommand, app_and_sessions
-from trilogue.cli.operations import handler_groups
-from trilogue.cli.operations.user_code import print_handler_logs
+from trilogue.cli.operations import handler_groups, user_code
 from trilogue.client.connection.queries import SEQ_MAX
 from trilogue.cluster.app import start_workers
 from trilogue.cluster.health.groups import problems_of_group
@@ -87,7 +74,7 @@ def run_group(
     if workers > 0:
         join_system(system)  # Connect to the system's Ray cluster before the user's module can import Ray.
     group = handler_groups.load_group(target)
-    print_handler_logs()
+    user_code.print_handler_logs()
     with (
         reporting_interruption(f"running {group.name}", "its workers have stopped"),
         start_workers(group, system, workers, {}, waits=True) as running,
@@ -119,7 +106,7 @@ def status(
     of_system = [one for one in of_system if group in (None, one.subject)]
     problems = worst_first([*of_system, *(problem for one in groups for problem in problems_of_group(one, named))])
     listed, ok = [one.as_json() for one in problems], passes("handlers status", problems)
-    end_with({"groups": groups, "problems": listed}, json, lambda _: print_groups(groups, named, problems), ok)
+    end_with({"groups": groups, "problems": listed}, json, lambda _: handlers_text.print_groups(groups, named, problems), ok)
 
 
 def _add_order(name: str, what: operator_commands.Order) -> None:
@@ -188,11 +175,11 @@ def retry(
     seq: Annotated[
         int | None, option("SEQ", "Resume this failed or parked call. Name exactly one actor.", min=1, max=SEQ_MAX)
     ] = None,
-    class_name: ClassName = None,
-    method: Method = None,
-    error_type: ErrorType = None,
-    since: Since = None,
-    until: Until = None,
+    class_name: failed_calls.ClassName = None,
+    method: failed_calls.Method = None,
+    error_type: failed_calls.ErrorType = None,
+    since: failed_calls.Since = None,
+    until: failed_calls.Until = None,
     include_closed: Annotated[bool, flag("Also resume closed calls, such as cancelled ones.", "--include-closed")] = False,
     include_refusals: Annotated[bool, flag("Also resume refusals. --error-type implies this.", "--include-refusals")] = False,
     anyway: Annotated[bool, flag("Let each call continue, although its recorded past may no longer hold.", "--anyway")] = False,
@@ -203,14 +190,14 @@ def retry(
     json: Json = False,
 ) -> None:
     group, sessions = app_and_sessions(group, sessions, address, data)
-    selection = CallOptions(class_name, method, error_type, since, until)
+    selection = failed_calls.CallOptions(class_name, method, error_type, since, until)
     if status not in (None, FAILED):
         raise UsageError(f"--status {status!r:.100}: only failed selects calls here; omit it to retry parked sessions")
     if seq is not None and (len(sessions) != 1 or everything or selection.options()):
         raise UsageError("--seq names one call: give exactly one actor, such as Order/4, and no other selection")
-    need_failed_status([*selection.options()], status)
+    failed_calls.need_failed_status([*selection.options()], status)
     flags = {"--include-closed": include_closed, "--include-refusals": include_refusals}
-    need_failed_status([name for name, is_given in flags.items() if is_given and seq is None], status)
+    failed_calls.need_failed_status([name for name, is_given in flags.items() if is_given and seq is None], status)
     if sessions and everything:
         raise UsageError("name the sessions, or pass --all")
     choice = choice_of(anyway=anyway, afresh=afresh)
@@ -220,7 +207,7 @@ def retry(
         if not json:
             _point_to_failed_calls(group, changed, address, data)
         end_with({"group": group, "changed": changed}, json, _changes_in_words(changed, *ORDERS["retry"][1:]))
-    command = RetryCommand(locate(address, data), group, choice, Confirmation(is_given=yes, is_quiet=json))
+    command = RetryCommand(locate(address, data), group, choice, failed_calls.Confirmation(is_given=yes, is_quiet=json))
     command.system.trust.need_all_rights("resume calls")
     parked = None if seq is None else command.parked_call(sessions[0], seq)
     if is_of_parked and choice is not None:
@@ -244,7 +231,7 @@ def retry(
             "left_out": done.left_out,
         },
         json,
-        resumed_in_words(done.resumed, done.refused, done.left_out),
+        failed_calls.resumed_in_words(done.resumed, done.refused, done.left_out),
         not done.refused,
     )
 
@@ -334,7 +321,7 @@ def check(
         with reporting_interruption("trying the calls", "the command is safe to repeat"):
             report = run(handler_groups.check(system, group, anyway or ()))
     reasons = [one._asdict() for one in report.reasons]
-    lines = check_in_words(group.name, report, (*named_by(address, data), target))
+    lines = handlers_text.check_in_words(group.name, report, (*named_by(address, data), target))
     end_with({"group": group.name, **report._asdict(), "reasons": reasons}, json, lines, not reasons)
 
 

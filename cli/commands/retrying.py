@@ -6,22 +6,10 @@ from typing import Annotated, Any, Final, NamedTuple
 import typer
 
 from trilogue.actors.protocol.errors import Unavailable, UsageError, counted
-from trilogue.cli.commands.failed_calls import (
-    CallOptions,
-    ClassName,
-    Confirmation,
-    ErrorType,
-    Method,
-    Since,
-    Until,
-    confirm_choice,
-    confirm_resuming,
-    kinds_in_words,
-)
+from trilogue.cli.commands import failed_calls
 from trilogue.cli.commands.options import Address, Data, Json, Yes, option
 from trilogue.cli.commands.output import end_with, print_lines
 from trilogue.cli.operations import handler_groups
-from trilogue.cli.operations.handler_groups import ParkedSeqs
 from trilogue.client.connection.queries import SEQ_MAX
 from trilogue.cluster.running.locate import LocatedSystem, locate
 from trilogue.cluster.terminal import reporting_interruption, run, size
@@ -61,9 +49,9 @@ class RetryCommand(NamedTuple):
     system: LocatedSystem
     group: str
     choice: Choice | None
-    confirmation: Confirmation
+    confirmation: failed_calls.Confirmation
 
-    def undecided_calls(self, choice: Choice) -> ParkedSeqs:
+    def undecided_calls(self, choice: Choice) -> handler_groups.ParkedSeqs:
         """Return the parked calls that ask for a choice, once the user has agreed."""
         with reporting_interruption("counting the parked calls", "nothing was resumed"):
             parked = run(handler_groups.parked_sessions(self.system, self.group))
@@ -71,16 +59,16 @@ class RetryCommand(NamedTuple):
             if (others := len(parked) - len(undecided)) and not self.confirmation.is_quiet:
                 print_lines(f"left out: {counted(others, 'session')} parked for other reasons", stderr=True)
             if undecided:
-                confirm_choice(undecided, choice, self.confirmation)
+                failed_calls.confirm_choice(undecided, choice, self.confirmation)
         return {one["session"]: one["seq"] or 0 for one in undecided}
 
-    def parked_call(self, session: str, seq: int) -> ParkedSeqs | None:
+    def parked_call(self, session: str, seq: int) -> handler_groups.ParkedSeqs | None:
         """Return the call if it is parked. Only a choice follows it to a later seq, so that a repeated command does nothing."""
         with reporting_interruption("looking for the call", "nothing was resumed"):
             found = run(handler_groups.parked_seq(self.system, self.group, session, seq))
         return {session: found} if found is not None and (found == seq or self.choice is not None) else None
 
-    def retry(self, parked: ParkedSeqs) -> tuple[dict[str, bool], list[dict[str, Any]]]:
+    def retry(self, parked: handler_groups.ParkedSeqs) -> tuple[dict[str, bool], list[dict[str, Any]]]:
         with reporting_interruption("changing the sessions", _PARTLY_RESUMED):
             return run(handler_groups.retry_parked(self.system, self.group, parked, self.choice))
 
@@ -90,7 +78,7 @@ class RetryCommand(NamedTuple):
             failure, new_seq = run(handler_groups.select_one(self.system, self.group, session, seq))
         return self._resume([failure], Included(closed=True, refusals=True), asks=new_seq is None)
 
-    def resume_selected(self, sessions: Sequence[str], selection: CallOptions, included: Included) -> Resumption:
+    def resume_selected(self, sessions: Sequence[str], selection: failed_calls.CallOptions, included: Included) -> Resumption:
         class_name, method, error_type, since, until = selection
         query = CallQuery({}, FAILED, method=method, error_type=error_type, since=since, until=until)
         with reporting_interruption("counting the failed calls", "nothing was resumed"):
@@ -104,7 +92,7 @@ class RetryCommand(NamedTuple):
         made_by_actors = sum(map(handler_groups.is_made_by_another_actor, failures))
         if failures and asks:
             with reporting_interruption("counting the failed calls", "nothing was resumed"):
-                confirm_resuming(kinds, made_by_actors, left_out_counts(omissions), self.choice, self.confirmation)
+                failed_calls.confirm_resuming(kinds, made_by_actors, left_out_counts(omissions), self.choice, self.confirmation)
         with reporting_interruption("resuming the calls", _PARTLY_RESUMED):
             try:
                 done = run(handler_groups.resume(self.system, failures, included, self.choice))
@@ -124,11 +112,11 @@ def discard(
     group: AppOrActor,
     sessions: Annotated[list[str] | None, typer.Argument(metavar="ACTOR…", help="More actors of the same app.")] = None,
     seq: Annotated[int | None, option("SEQ", "Only this call. Name exactly one actor.", min=1, max=SEQ_MAX)] = None,
-    class_name: ClassName = None,
-    method: Method = None,
-    error_type: ErrorType = None,
-    since: Since = None,
-    until: Until = None,
+    class_name: failed_calls.ClassName = None,
+    method: failed_calls.Method = None,
+    error_type: failed_calls.ErrorType = None,
+    since: failed_calls.Since = None,
+    until: failed_calls.Until = None,
     yes: Yes = False,
     address: Address = None,
     data: Data = None,
@@ -151,9 +139,9 @@ def discard(
         settled = sum(one.is_settled for one in failures)
         if failures:
             many = counted(len(failures), "failed call")
-            lines = [f"{many} to discard, which cannot be resumed afterwards:", *kinds_in_words(kinds)]
+            lines = [f"{many} to discard, which cannot be resumed afterwards:", *failed_calls.kinds_in_words(kinds)]
             lines += [f"  {counted(settled, 'call')} whose continuation has ended"] if settled else []
-            Confirmation(is_given=yes, is_quiet=json).ask(many, lines, None, ("Discard", "discarded"))
+            failed_calls.Confirmation(is_given=yes, is_quiet=json).ask(many, lines, None, ("Discard", "discarded"))
     with reporting_interruption("discarding the calls", "some calls may be discarded: repeat the command for the others"):
         spared = run(handler_groups.discard(system, group, failures)) if failures else []
     count = len(failures) - len(spared)

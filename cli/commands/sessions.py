@@ -15,20 +15,8 @@ from trilogue.actors.protocol.errors import HistoryTrimmed, UsageError, counted
 from trilogue.actors.protocol.format.headers import pack_headers
 from trilogue.actors.protocol.messages import Message, SessionInfo
 from trilogue.actors.protocol.provenance import shown_time_us
-from trilogue.cli.commands.options import (
-    Address,
-    Commands,
-    Data,
-    Json,
-    Session,
-    by_name,
-    flag,
-    named_path,
-    option,
-    read_standard_input,
-    seconds_option,
-    time_option,
-)
+from trilogue.cli.commands import options
+from trilogue.cli.commands.options import Address, Commands, Data, Json, Session, flag, option, seconds_option
 from trilogue.cli.commands.output import end_with
 from trilogue.cli.operations import messages
 from trilogue.cluster.running.locate import locate
@@ -48,7 +36,7 @@ def send(
     sender: Sender = None,
     outbox: Annotated[
         Path | None,
-        option("FILE", "Keep the message in FILE until acked; the next send with FILE retries it.", parser=named_path),
+        option("FILE", "Keep the message in FILE until acked; the next send with FILE retries it.", parser=options.named_path),
     ] = None,
     timeout: Annotated[float, seconds_option("How long to wait for the ack, such as 10 (seconds), 500ms or 2m.")] = 10.0,
     address: Address = None,
@@ -59,7 +47,7 @@ def send(
     headers = _headers_of(header or [])
     system = locate(address, data)
     with reporting_interruption("reading standard input", "nothing was sent"):
-        body = read_standard_input() if text == "-" else text
+        body = options.read_standard_input() if text == "-" else text
     state = f"the message may have been stored; {messages.advice_without_ack(system, session, outbox)}"
     with reporting_interruption("waiting for the ack", state):
         ack = run(messages.send(system, session, body, sender, outbox, timeout, headers))
@@ -87,7 +75,7 @@ def send_batch(
     if "-" in texts and len(texts) > 1:
         raise UsageError("- reads all messages from standard input, so it cannot be combined with others: nothing was sent")
     with reporting_interruption("reading standard input", "nothing was sent"):
-        bodies = _lines_of(read_standard_input()) if texts == ["-"] else [*map(os.fsencode, texts)]
+        bodies = _lines_of(options.read_standard_input()) if texts == ["-"] else [*map(os.fsencode, texts)]
     state = f"the batch may have been stored; {messages.advice_for_batch(system, session, key)}"
     with reporting_interruption("waiting for the ack", state):
         first, *_ = acks = run(messages.send_batch(system, session, bodies, sender, expected_seq, key, headers))
@@ -138,7 +126,7 @@ def tail(
     address: Address = None,
     data: Data = None,
     since: Annotated[
-        Any, time_option("Start with what was stored since this age (10m), date or time (local by default).")
+        Any, options.time_option("Start with what was stored since this age (10m), date or time (local by default).")
     ] = None,
     cursor: Annotated[str | None, option("CURSOR", "For a pattern: begin at start, now, or a cursor.", "--cursor")] = None,
     pattern: Annotated[
@@ -248,9 +236,9 @@ def forget(session: Session, json: Json = False, address: Address = None, data: 
     end_with({"session": session, "last_seq": last_seq}, json, f"session {session!r} {done}")
 
 
-def _headers_of(options: list[str]) -> dict[str, str]:
+def _headers_of(texts: list[str]) -> dict[str, str]:
     """Parse the values of --header. Raises `UsageError`."""
-    headers = by_name("--header", options, "NAME=VALUE", "lang=en")
+    headers = options.by_name("--header", texts, "NAME=VALUE", "lang=en")
     pack_headers(headers)
     return headers
 

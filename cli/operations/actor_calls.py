@@ -16,8 +16,7 @@ from trilogue.cli.operations.messages import default_sender
 from trilogue.client import Client
 from trilogue.client.calls.events import progress_json
 from trilogue.client.client import parts_of
-from trilogue.client.commit_io.chunk_io import current_state
-from trilogue.client.commit_io.event_reader import progress_of
+from trilogue.client.commit_io import chunk_io, event_reader
 from trilogue.client.commit_io.partition_io import PartitionAccess, access_to
 from trilogue.client.connection.queries import SEQ_MAX, check_count
 from trilogue.cluster.running.locate import LocatedSystem, check_system_responds, client_of
@@ -29,8 +28,7 @@ from trilogue.commits.commit import HandlerCommit, check_group
 from trilogue.commits.commit_codec import commit_of
 from trilogue.durable.catalogue.entries import CATALOGUE, Catalogue, ClassDescription, NotInCatalogue, read_catalogue
 from trilogue.durable.catalogue.secret_paths import STATE, ClassSecrets, hidden, hide_in_call
-from trilogue.durable.management import operator_commands
-from trilogue.durable.management.failed_calls import listing_report
+from trilogue.durable.management import failed_calls, operator_commands
 from trilogue.durable.management.timeline.building import Timeline, timeline_of
 from trilogue.durable.management.timeline.reading import read_past
 from trilogue.durable.management.unfinished_calls import CallQuery
@@ -89,7 +87,7 @@ async def result(system: LocatedSystem, class_name: str, actor_id: str, seq: int
 async def progress(system: LocatedSystem, class_name: str, actor_id: str, seq: int) -> dict[str, Any]:
     session, seq = session_of(class_name, actor_id), check_count("SEQ", seq, 1, SEQ_MAX)
     async with client_of(system) as client:
-        found = await progress_of(parts_of(client), _group_of(await _catalogue(client), class_name), session, seq)
+        found = await event_reader.progress_of(parts_of(client), _group_of(await _catalogue(client), class_name), session, seq)
     return {"session": session, "seq": seq, **progress_json(found)}
 
 
@@ -164,7 +162,7 @@ async def _states(access: PartitionAccess, groups: list[str], session: str) -> l
     found = []
     for one, (_, body) in zip(names, newest, strict=True):
         if body:
-            commit, stored = await current_state(access, one, session, commit_of(body))
+            commit, stored = await chunk_io.current_state(access, one, session, commit_of(body))
             sleeps = await sleeps_of(access, one.group, {session: commit}, wall_us())
             found.append(_GroupState(one.group, commit, stored, sleeps[session].wait))
     return found
@@ -187,7 +185,7 @@ async def calls(system: LocatedSystem, only: str | None, query: CallQuery, limit
     async with client_of(system) as client:
         catalogue = await _catalogue(client)
         groups = {name: _group_of(catalogue, name) for name in (catalogue.names if only is None else [only])}
-        return await listing_report(client, replace(query, classes=groups), limit)
+        return await failed_calls.listing_report(client, replace(query, classes=groups), limit)
 
 
 async def classes(system: LocatedSystem, only: str | None) -> list[ClassDescription]:

@@ -23,10 +23,9 @@ from cryptography.x509.oid import ExtendedKeyUsageOID
 
 from trilogue.actors.net.tls import AUTHORITY, CERTIFICATE, FILES, KEY, NAME, file_mark, read_pem
 from trilogue.actors.protocol.errors import DirectoryUnusable, UsageError
+from trilogue.cluster import file_owners, terminal
 from trilogue.cluster.config.certificates import Key, draft_of, named, pem_of
-from trilogue.cluster.file_owners import refuse_root
 from trilogue.cluster.files import make_directory, write_whole
-from trilogue.cluster.terminal import warn
 
 AUTHORITY_DAYS: Final = 3_650
 
@@ -40,9 +39,9 @@ def issue(directory: Path, client: str | None = None, days: int = 365, authority
         raise UsageError(f"--client {client!r}: use at most 64 letters, digits, '-', '.' and '_'")
     own = _directory_of(directory, client)
     if not (directory / "authority" / AUTHORITY).exists() or not (own / KEY).exists():
-        refuse_root(directory, "authority")
+        file_owners.refuse_root(directory, "authority")
     if own.exists() and not (own / KEY).exists():
-        refuse_root(own, KEY)
+        file_owners.refuse_root(own, KEY)
     try:
         authority, signer = _authority(directory / "authority", authority_days)
         key = _key(own / KEY)
@@ -51,7 +50,7 @@ def issue(directory: Path, client: str | None = None, days: int = 365, authority
     if (left := (authority.not_valid_after_utc - datetime.now(UTC)).days) < days - 1:
         ends = f"{authority.not_valid_after_utc:%Y-%m-%d}"
         text = f"the authority {'expires' if left >= 0 else 'has expired'} on {ends}, and this certificate with it"
-        warn(f"{text}: replace the authority")
+        terminal.warn(f"{text}: replace the authority")
     uses = [ExtendedKeyUsageOID.CLIENT_AUTH]
     if client is None:
         uses.append(ExtendedKeyUsageOID.SERVER_AUTH)

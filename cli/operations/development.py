@@ -18,15 +18,12 @@ from typing import TYPE_CHECKING, Any, Final
 
 from trilogue.actors.protocol.errors import LaunchError
 from trilogue.actors.runtime.loop_thread import LoopThread
+from trilogue.cli.operations import gateway_launcher, handler_groups, project_records
 from trilogue.cli.operations.development_worker import SourceWatch, WorkerProcess
-from trilogue.cli.operations.gateway_launcher import sign_in_lines
-from trilogue.cli.operations.handler_groups import check_module
-from trilogue.cli.operations.project_records import claiming_data, recorded
 from trilogue.client.paths import absolute_data_path
-from trilogue.cluster.file_owners import refuse_root
+from trilogue.cluster import file_owners, terminal
 from trilogue.cluster.on_ray.launcher import launch
 from trilogue.cluster.running.locate import LocatedSystem
-from trilogue.cluster.terminal import shell_word
 
 if TYPE_CHECKING:
     from trilogue.gateway.serving.standalone import GatewayOptions
@@ -40,22 +37,22 @@ type Say = Callable[[str], object]
 def develop(target: str, data: Path | None, gateway: GatewayOptions | None, say: Say, *, is_port_fixed: bool = True) -> None:
     """Run until interrupted. Raises the errors of `launch`, and `UsageError` if the module does not exist."""
     if data is not None:
-        refuse_root(absolute_data_path(data))
-    check_module(target)
+        file_owners.refuse_root(absolute_data_path(data))
+    handler_groups.check_module(target)
     project = Path.cwd()
     with contextlib.ExitStack() as stack:
-        with claiming_data(project, say) if data is None else contextlib.nullcontext(data) as chosen:
+        with project_records.claiming_data(project, say) if data is None else contextlib.nullcontext(data) as chosen:
             cluster = stack.enter_context(launch(data=chosen, in_process=True))
-            is_recorded = stack.enter_context(recorded(project, cluster.data))
+            is_recorded = stack.enter_context(project_records.recorded(project, cluster.data))
             say(f"trilogue runs in this process (pid {os.getpid()}) at {cluster.address}, with its data in {cluster.data}")
         if os.environ.get("TRILOGUE_ADDRESS") or not is_recorded:
             why = "TRILOGUE_ADDRESS is set" if is_recorded else "the home directory is not writable"
-            say(f"{why}, so commands need `--data {shell_word(cluster.data)}` to reach this system")
+            say(f"{why}, so commands need `--data {terminal.shell_word(cluster.data)}` to reach this system")
         if gateway is not None:
             url = _serve(LocatedSystem.of(cluster.run_file), gateway, 0 if is_port_fixed else SPARE_PORTS, stack, say)
             say(f"HTTP and the chat page are at {url}")
             say(f"the console is at {url}/console/")
-            for line in sign_in_lines(url, gateway, cluster.token):
+            for line in gateway_launcher.sign_in_lines(url, gateway, cluster.token):
                 say(line)
         _Reloader(target, project, cluster.data, say).run()
 

@@ -31,7 +31,6 @@ from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.cli.operations.handler_groups import load_group
 from trilogue.cli.operations.user_code import importing_from_source, print_handler_logs, print_traceback
 from trilogue.client.connection import discovery
-from trilogue.client.connection.discovery import OwnSystem
 from trilogue.cluster.app import Workers, start_workers
 from trilogue.cluster.running.locate import locate
 from trilogue.cluster.terminal import write_lines
@@ -208,7 +207,7 @@ def _work(data: str, target: str, descriptor: str) -> None:
     with importing_from_source(lambda path: report([os.path.abspath(path), stamp_of(path)])):
         try:
             system = locate(None, Path(data))
-            discovery.add_own(OwnSystem(system.addresses, system.token, system.token_file, system.tls))
+            discovery.add_own(discovery.OwnSystem(system.addresses, system.token, system.token_file, system.tls))
             running.append(start_workers(load_group(target), system, 0, {}))
         except Exception as error:
             if isinstance(error, TrilogueError) and error.__cause__ is None:

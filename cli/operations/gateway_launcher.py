@@ -17,9 +17,8 @@ from urllib.parse import urlsplit
 from trilogue.actors.protocol.errors import DirectoryUnusable, LaunchError, UsageError
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.cli.operations.user_code import import_module_of
+from trilogue.client import extras, paths
 from trilogue.client.connection.ray_calls import call_ray
-from trilogue.client.extras import install_advice
-from trilogue.client.paths import users_directory
 from trilogue.cluster.config.settings import LOOPBACK, split_listen
 from trilogue.cluster.files import GATEWAYS, ClusterRecord, RunFile, make_directory, read_record, write_whole
 from trilogue.cluster.running.locate import wait_for
@@ -61,7 +60,7 @@ def _is_output_private() -> bool:
 
 def _redirect_to(link: str) -> str:
     """Write a private page that leads to the link, and return its URL. Return "" if the user has no place for it."""
-    if (state := users_directory("XDG_STATE_HOME", ".local/state")) is not None:
+    if (state := paths.users_directory("XDG_STATE_HOME", ".local/state")) is not None:
         page, target = state / "sign-in" / f"{urlsplit(link).port}.html", html.escape(link)
         content = f'<!doctype html><meta http-equiv="refresh" content="0;url={target}"><a href="{target}">Sign in</a>\n'
         with contextlib.suppress(DirectoryUnusable):
@@ -89,7 +88,7 @@ def is_installed() -> bool:
 def check_installed() -> None:
     """Raise `UsageError` unless the extra `http` is installed."""
     if not is_installed():
-        raise UsageError(f"the gateway needs more packages: {install_advice('http')}")
+        raise UsageError(f"the gateway needs more packages: {extras.install_advice('http')}")
 
 
 def parse_gateway_options(

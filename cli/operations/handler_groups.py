@@ -37,9 +37,6 @@ from trilogue.durable.handlers.group import Group
 from trilogue.durable.management import deploy_check, group_status, listing, operator_commands, rebuilding, resuming
 from trilogue.durable.management.failed_calls import OpenFailedCall, Parents, fair_share, open_failures
 from trilogue.durable.management.failure_counts import classes_of_group, status_with_failures
-from trilogue.durable.management.group_status import ParkedSession
-from trilogue.durable.management.rebuilding import RebuildReport
-from trilogue.durable.management.resuming import Included, LeftOut, Omission, resume_listed
 from trilogue.durable.management.statuses import CallStatus
 from trilogue.durable.management.unfinished_calls import CallQuery
 from trilogue.durable.workers.rules.pending_events import IMPORTED
@@ -145,7 +142,7 @@ async def check(system: LocatedSystem, group: Group, anyway: Sequence[str]) -> d
         return await deploy_check.check(client, group, anyway)
 
 
-async def rebuild(system: LocatedSystem, group: Group, targets: Sequence[str]) -> RebuildReport:
+async def rebuild(system: LocatedSystem, group: Group, targets: Sequence[str]) -> rebuilding.RebuildReport:
     """Rebuild the states of `targets`, or all states if there are none. Raises `UsageError` if a target selects no state.
 
     Each target is the name of an actor class, a handler's pattern, or a session.
@@ -201,19 +198,19 @@ class ResumeReport(NamedTuple):
 
     resumed: list[dict[str, Any]]
     refused: list[dict[str, Any]]
-    omissions: list[Omission]
+    omissions: list[resuming.Omission]
 
 
 async def resume(
-    system: LocatedSystem, failures: Sequence[OpenFailedCall], included: Included, choice: Choice | None
+    system: LocatedSystem, failures: Sequence[OpenFailedCall], included: resuming.Included, choice: Choice | None
 ) -> ResumeReport:
     classes = {class_of(one.session): one.group for one in failures}
     async with client_of(system) as client:
-        results = await resume_listed(client, classes, [one.public() for one in failures], included, choice)
+        results = await resuming.resume_listed(client, classes, [one.public() for one in failures], included, choice)
     report = ResumeReport([], [], [])
     for one, result in zip(failures, results, strict=True):
         call = {"session": one.session, "seq": one.note.seq or None}
-        if isinstance(result, LeftOut):
+        if isinstance(result, resuming.LeftOut):
             report.omissions.append(result.omission)
         elif isinstance(result, NoResult):
             report.refused.append({**call, "reason": str(result)})
@@ -228,7 +225,7 @@ async def discard(system: LocatedSystem, group: str, failures: Sequence[OpenFail
         return await resuming.discard(client, group, failures)
 
 
-async def parked_sessions(system: LocatedSystem, group: str) -> list[ParkedSession]:
+async def parked_sessions(system: LocatedSystem, group: str) -> list[group_status.ParkedSession]:
     async with client_of(system) as client:
         await groups_named(client, group)
         found = await group_status.status(client, group)

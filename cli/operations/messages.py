@@ -14,29 +14,20 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
-from trilogue.actors.protocol.errors import (
-    HistoryTrimmed,
-    TrilogueError,
-    Unavailable,
-    Unsent,
-    UsageError,
-)
+from trilogue.actors.protocol import ids, name_filter
+from trilogue.actors.protocol.errors import HistoryTrimmed, TrilogueError, Unavailable, Unsent, UsageError
 from trilogue.actors.protocol.format.headers import Headers
-from trilogue.actors.protocol.ids import check_session, partition_of
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, FixedLimits
 from trilogue.actors.protocol.messages import Ack, Message, SessionInfo
-from trilogue.actors.protocol.name_filter import check_listing
 from trilogue.client import PatternSubscription
 from trilogue.client.client import parts_of
 from trilogue.client.connection.queries import SEQ_MAX, START, Since, check_since
 from trilogue.client.paths import absolute_data_path
-from trilogue.client.reading.pattern_search import cursor_before, newest_matches
+from trilogue.client.reading import pattern_search, selection
 from trilogue.client.reading.pattern_source import check_patterns
-from trilogue.client.reading.selection import has_wildcards, is_name
-from trilogue.cluster.file_owners import refuse_root
+from trilogue.cluster import file_owners, terminal
 from trilogue.cluster.running.locate import LocatedSystem, check_system_responds, client_of
 from trilogue.cluster.running.status import gather, session_actors_in
-from trilogue.cluster.terminal import shell_command_line
 
 LAST_DEFAULT: Final = 10
 PAGE_MESSAGES: Final = 1_000
@@ -54,13 +45,13 @@ async def send(
     headers: Headers | None = None,
 ) -> Ack:
     """Send `text` and wait for the ack. Raises `Unavailable` after `timeout_s`; the message may still have been stored."""
-    check_session(session)
+    ids.check_session(session)
     if not TIMEOUT_S_MIN <= timeout_s <= TIMEOUT_S_MAX:
         raise UsageError(f"--timeout {timeout_s:g}: must be between {TIMEOUT_S_MIN:g} and {TIMEOUT_S_MAX:,} seconds")
     if outbox is None:
         await check_system_responds(system)
     elif not os.path.exists(file := absolute_data_path(outbox)):  # SQLite keeps the owner of an existing file.
-        refuse_root(file, source=system.data)
+        file_owners.refuse_root(file, source=system.data)
     client = system.client(
         sender=sender if sender is not None else default_sender(system),
         outbox=outbox,
@@ -108,9 +99,9 @@ def advice_for_batch(system: LocatedSystem, session: str, key: str | None) -> st
 def advice_without_ack(system: LocatedSystem, session: str, outbox: Path | None) -> str:
     data = ("--data", system.run.data) if system.run is not None else ("--address", system.addresses[0])
     if outbox is not None:
-        command = shell_command_line("send", *data, "--outbox", outbox)
+        command = terminal.shell_command_line("send", *data, "--outbox", outbox)
         return f"it is kept in {outbox}: the next `{command} …` delivers it exactly once"
-    return f"check with `{shell_command_line('tail', *data, names=[session])}` before you send it again"
+    return f"check with `{terminal.shell_command_line('tail', *data, names=[session])}` before you send it again"
 
 
 async def _explain_timeout(system: LocatedSystem, session: str) -> str:
@@ -120,7 +111,7 @@ async def _explain_timeout(system: LocatedSystem, session: str) -> str:
         return str(error)
     if not status["partitions"]:
         return "no SessionActor responds"
-    partition = partition_of(session, len(status["partitions"]))
+    partition = ids.partition_of(session, len(status["partitions"]))
     about = status["partitions"][partition]
     missing = [store for store in about["stores"] if store in status["missing"]]
     why = f"{', '.join(missing)} does not respond" if missing else about["state"]
@@ -139,7 +130,7 @@ async def sessions(
     on_page: Callable[[list[SessionInfo]], None],
 ) -> int:
     """Pass up to `limit` sessions (None: all) to `on_page`, and return their number. Raises the errors of `Client.sessions`."""
-    check_listing(pattern, prefix, after)
+    name_filter.check_listing(pattern, prefix, after)
     count, most = 0, sys.maxsize if limit is None else limit
     async with client_of(system) as client:
         while size := min(most - count, PAGE_SESSIONS):
@@ -174,7 +165,7 @@ async def tail(
     An `after` of 0 means the session's start, which follows its deleted messages. `on_empty` is called if the
     newest messages are wanted once, and the session has never had any.
     """
-    check_session(session)
+    ids.check_session(session)
     if after == 0 or (after is None and since is not None):
         after = START
     if after is None and limit is not None and limit > FixedLimits.returned_items_max:
@@ -220,10 +211,10 @@ async def tail(
 
 async def is_pattern(system: LocatedSystem, text: str) -> bool:
     """Return whether `text` is a pattern: it has wildcards, and no session with that exact name has ever had a message."""
-    if not has_wildcards(text):
+    if not selection.has_wildcards(text):
         return False
     async with client_of(system) as client:
-        return not await is_name(parts_of(client).history, text)
+        return not await selection.is_name(parts_of(client).history, text)
 
 
 class PatternTail:
@@ -254,9 +245,9 @@ class PatternTail:
         left = sys.maxsize if limit is None else limit
         async with client_of(system) as client:
             if cursor is None and since is not None:
-                cursor = await cursor_before(parts_of(client).links, parts_of(client).bulk, patterns, since_us)
+                cursor = await pattern_search.cursor_before(parts_of(client).links, parts_of(client).bulk, patterns, since_us)
             elif cursor is None:
-                newest, cursor = await newest_matches(
+                newest, cursor = await pattern_search.newest_matches(
                     parts_of(client).links, parts_of(client).bulk, patterns, limit or LAST_DEFAULT
                 )
                 for message in newest:
@@ -281,7 +272,7 @@ class PatternTail:
 
 async def trim(system: LocatedSystem, session: str, before: int) -> int:
     """Delete the session's messages below `before`, and return the first remaining seq. Raises the errors of `Client.trim`."""
-    check_session(session)
+    ids.check_session(session)
     if not 0 < before <= SEQ_MAX:
         raise UsageError(f"--before {before}: must be between 1 and the last seq + 1")
     async with client_of(system) as client:

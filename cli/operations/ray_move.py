@@ -14,29 +14,27 @@ from trilogue.actors.protocol.errors import LaunchError, Unavailable, UsageError
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.cli.operations import remembered_apps
 from trilogue.cli.operations.gateway_launcher import create_gateway_actor, is_installed, url_of
-from trilogue.cli.operations.remembered_apps import AppRequest
 from trilogue.client.extras import install_advice
 from trilogue.cluster.config.addresses import is_same_address
 from trilogue.cluster.config.settings import Settings
 from trilogue.cluster.files import APPS, make_directory, write_whole
 from trilogue.cluster.machines import adopt, living_nodes, on_all
-from trilogue.cluster.on_ray import former_processes
+from trilogue.cluster.on_ray import former_processes, startup
 from trilogue.cluster.on_ray.head import AUTO, join
 from trilogue.cluster.on_ray.moving import RayMove, leave_former_ray, responding_system
-from trilogue.cluster.on_ray.startup import start_lock
 from trilogue.cluster.running.locate import LocatedSystem, ask, wait_for
 from trilogue.cluster.running.status import gather_running, session_actors_in
 from trilogue.cluster.terminal import Progress, run, warn
 
 
 def move_actors_and_gateways(
-    settings: Settings, ray_address: str | None, apps: AppRequest, timeout_s: float, progress: Progress
+    settings: Settings, ray_address: str | None, apps: remembered_apps.AppRequest, timeout_s: float, progress: Progress
 ) -> RayMove | None:
     """Begin or continue the move. Return None if the system is not running. Raises `UsageError` or `LaunchError`."""
     if ray_address is None or ray_address == AUTO:
         raise UsageError("--move needs the address of the new Ray's head: also pass --ray-address HOST:PORT")
     make_directory(settings.data)
-    with start_lock(settings.data):
+    with startup.start_lock(settings.data):
         progress(f"joining Ray at {ray_address}")
         join(ray_address)
         adopt(settings.data, living_nodes())

@@ -17,51 +17,14 @@ from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.runtime.platforms import check_platform
 from trilogue.cli.operations.project_records import record_up, yield_to_up
 from trilogue.client.connection.projects import systems_of_up
+from trilogue.cluster import file_owners, files
+from trilogue.cluster.config import keep_rules, placement
 from trilogue.cluster.config.addresses import is_same_address
-from trilogue.cluster.config.keep_rules import check_removed, options_text
-from trilogue.cluster.config.placement import machine_of
 from trilogue.cluster.config.settings import Settings, changes, check_running, option_text, rules_after, settings_of
-from trilogue.cluster.file_owners import refuse_root
-from trilogue.cluster.files import (
-    LAUNCHER,
-    ClusterRecord,
-    RayRun,
-    RunFile,
-    actor_names,
-    find_run_file,
-    make_directory,
-    read_record,
-    read_run_file,
-    remove_run_files,
-    store_name,
-    writable_user_run_file,
-)
 from trilogue.cluster.machines import adopt, living_nodes, note, on_each
-from trilogue.cluster.on_ray.head import (
-    AUTO,
-    alive,
-    boot_mark,
-    check_reachable,
-    end_head,
-    head_environment,
-    is_connected,
-    join,
-    prepare_join,
-    start_head,
-)
-from trilogue.cluster.on_ray.launcher import find_running
-from trilogue.cluster.on_ray.moving import responding_system
-from trilogue.cluster.on_ray.startup import (
-    NeedsRescue,
-    check_free,
-    end_workers,
-    find_alive,
-    is_responding,
-    note_start,
-    sized_for_cluster,
-    start_lock,
-    start_system,
-)
+from trilogue.cluster.on_ray import head, launcher, moving, startup
+from trilogue.cluster.on_ray.head import end_head, is_connected, join, start_head
+from trilogue.cluster.on_ray.startup import NeedsRescue, is_responding, start_system
 from trilogue.cluster.ray_support.former_ray import move_advice
 from trilogue.cluster.running.changes import add_copies, grow, request_supervisor
 from trilogue.cluster.running.local_nodes import forget_peers, head_of, node_data
@@ -72,7 +35,7 @@ from trilogue.cluster.terminal import Progress, run, shell_command_line, warn
 
 
 class UpResult(NamedTuple):
-    run: RunFile
+    run: files.RunFile
     was_running: bool
     overshadowed: str  # the data directory of another running system of `up`, or ""
     changed: dict[str, tuple[Any, Any]]  # the settings that changed on a running system: {name: (before, now)}
@@ -133,18 +96,18 @@ def _add_copies_and_partitions(result: UpResult, settings: Settings, timeout_s: 
     return result._replace(run=run_file, changed={**result.changed, "partitions": grown})
 
 
-def _is_adding_copies(run_file: RunFile) -> bool:
+def _is_adding_copies(run_file: files.RunFile) -> bool:
     """Ask the system, because a machine without stores does not get the changes of the record."""
     status = wait_for(lambda: _with_supervisor(run(gather_running(LocatedSystem.of(run_file)))), DEFAULT_LIMITS.come_back_ms)
-    records = read_record(Path(run_file.data)), record_in(status) if status else None
+    records = files.read_record(Path(run_file.data)), record_in(status) if status else None
     return any(record is not None and record.is_adding_copies for record in records)
 
 
 def _up(settings: Settings, ray_address: str | None, timeout_s: float, progress: Progress) -> UpResult:
     check_platform()
-    make_directory(settings.data)
-    with start_lock(settings.data):
-        run_file = find_alive(settings.data, progress)
+    files.make_directory(settings.data)
+    with startup.start_lock(settings.data):
+        run_file = startup.find_alive(settings.data, progress)
         if run_file is None and ray_address is None:
             ray_address = head_of(settings.data)  # A private Ray would put all copies on this one of the cluster's machines.
         joins = run_file is None or _has_other_head(run_file, ray_address)
@@ -157,9 +120,9 @@ def _up(settings: Settings, ray_address: str | None, timeout_s: float, progress:
         if joins:
             run_file = _record_addresses_on_machines(run_file)
         else:  # Fetch the current addresses: the run file lacks a new actor until the Supervisor has connected to it.
-            run_file = find_run_file(settings.data) or run_file
-            record = read_record(settings.data)  # The run file may still list SessionActors that were removed.
-            known = {name: at for name, at in run_file.actors.items() if record is None or name in actor_names(record)}
+            run_file = files.find_run_file(settings.data) or run_file
+            record = files.read_record(settings.data)  # The run file may still list SessionActors that were removed.
+            known = {name: at for name, at in run_file.actors.items() if record is None or name in files.actor_names(record)}
             run_file = replace(run_file, actors=known | _current_addresses(run_file))
         overshadowed = _other_system(settings.data)
         if run_file.started_by == "up" and (users := _register(settings.data)) is not None and not overshadowed:
@@ -167,7 +130,7 @@ def _up(settings: Settings, ray_address: str | None, timeout_s: float, progress:
         return UpResult(run_file, True, overshadowed, changed, other_rules=other_rules)
 
 
-def _has_other_head(run_file: RunFile, ray_address: str | None) -> bool:
+def _has_other_head(run_file: files.RunFile, ray_address: str | None) -> bool:
     """Return true if the Ray head has moved to `ray_address`.
 
     After such a move, the new head restarts the system automatically, provided that Ray keeps its own state in Redis.
@@ -175,13 +138,13 @@ def _has_other_head(run_file: RunFile, ray_address: str | None) -> bool:
     if ray_address in (None, run_file.ray.address) or run_file.ray.temp_dir or not run_file.ray.address:
         return False
     try:
-        check_reachable(run_file.ray.address)
+        head.check_reachable(run_file.ray.address)
     except LaunchError:
         return True
     return False
 
 
-def _join(settings: Settings, ray_address: str | None, progress: Progress) -> RunFile | None:
+def _join(settings: Settings, ray_address: str | None, progress: Progress) -> files.RunFile | None:
     """Join the Ray cluster at `ray_address`. Return the run file if this data's system already runs there, else None."""
     if ray_address is None:
         return None
@@ -189,9 +152,9 @@ def _join(settings: Settings, ray_address: str | None, progress: Progress) -> Ru
     if not is_connected():
         join(ray_address)
     adopt(settings.data, living_nodes())
-    running = find_running(settings_of(data=settings.data, name=settings.name), data_is_given=True)
+    running = launcher.find_running(settings_of(data=settings.data, name=settings.name), data_is_given=True)
     if running is None:
-        if responding_system(settings.data) is not None:
+        if moving.responding_system(settings.data) is not None:
             raise SettingsDiffer(f"the system is already running on another Ray: {move_advice(settings.data, ray_address)}")
         return None
     import ray
@@ -199,20 +162,20 @@ def _join(settings: Settings, ray_address: str | None, progress: Progress) -> Ru
     run_file = running.run_file
     if not run_file.ray.temp_dir:
         run_file = replace(
-            run_file, ray=RayRun(ray_address if ray_address != AUTO else str(ray.get_runtime_context().gcs_address))
+            run_file, ray=files.RayRun(ray_address if ray_address != head.AUTO else str(ray.get_runtime_context().gcs_address))
         )
     note(run_file)
     return run_file
 
 
-def _current_addresses(run_file: RunFile) -> dict[str, str]:
+def _current_addresses(run_file: files.RunFile) -> dict[str, str]:
     return {name: one["address"] for name, one in run(gather_running(LocatedSystem.of(run_file)))["actors"].items()}
 
 
-def _record_addresses_on_machines(run_file: RunFile) -> RunFile:
+def _record_addresses_on_machines(run_file: files.RunFile) -> files.RunFile:
     """Record the current addresses of the actors and of Ray's head on every machine of the system."""
     run_file = replace(run_file, actors=_current_addresses(run_file))
-    hosts = set(map(machine_of, run_file.actors.values()))
+    hosts = set(map(placement.machine_of, run_file.actors.values()))
     note(run_file)
     on_each([node for node in living_nodes() if node.host in hosts], note, run_file)
     return run_file
@@ -226,17 +189,17 @@ def _request_for(settings: Settings, system: LocatedSystem) -> dict[str, Any]:
     status = wait_for(lambda: _with_supervisor(run(gather_running(system))), DEFAULT_LIMITS.come_back_ms)
     if not status or (record := record_in(status)) is None:
         raise LaunchError("no Supervisor responds, so the retention rules were not changed: see `trilogue status`")
-    check_removed(record.keep_rules, settings.removed_rules or ())
+    keep_rules.check_removed(record.keep_rules, settings.removed_rules or ())
     rules_after(settings, record)  # The Supervisor would refuse too, but not as a mistake in the options.
     return requested
 
 
-def _other_rules(settings: Settings, record: ClusterRecord | None) -> str:
+def _other_rules(settings: Settings, record: files.ClusterRecord | None) -> str:
     """Return the rules that stay although `--keep` has not named them, as options, or ""."""
     if record is None or not (settings.keep_rules or settings.removed_rules):
         return ""
     others = [rule for rule in record.keep_rules if rule not in (settings.keep_rules or ())]
-    return options_text(others) if others else ""
+    return keep_rules.options_text(others) if others else ""
 
 
 def _with_supervisor(status: SystemStatus) -> SystemStatus | None:
@@ -244,7 +207,7 @@ def _with_supervisor(status: SystemStatus) -> SystemStatus | None:
 
 
 def _change(
-    settings: Settings, run_file: RunFile, timeout_s: float, progress: Progress
+    settings: Settings, run_file: files.RunFile, timeout_s: float, progress: Progress
 ) -> tuple[dict[str, tuple[Any, Any]], str]:
     """Send any new settings to the Supervisor, and wait until all partitions are open.
 
@@ -254,7 +217,7 @@ def _change(
     requested = _request_for(settings, system)
     changed = run(request_supervisor(system, wire.Change(requested))) if requested else {}
     was, now = changed.get("stores", (0, 0))
-    new = [store_name(number) for number in range(was + 1, now + 1)]
+    new = [files.store_name(number) for number in range(was + 1, now + 1)]
     _, copies = changed.get("copies", (0, 0))
     spares = changed.get("spare_sessions", (0, 0))
     progress("changing the system" if changed else "waiting until every partition accepts messages")
@@ -272,54 +235,54 @@ def _change(
 
 def _start(settings: Settings, ray_address: str | None, timeout_s: float, progress: Progress) -> UpResult:
     overshadowed = _other_system(settings.data)
-    users = None if overshadowed else writable_user_run_file()
+    users = None if overshadowed else files.writable_user_run_file()
     if ray_address is not None:
-        settings = sized_for_cluster(settings)
+        settings = startup.sized_for_cluster(settings)
     if settings.removed_rules:
-        stored = read_record(settings.data)
-        check_removed(stored.keep_rules if stored is not None else (), settings.removed_rules)
-    check_free(settings)
+        stored = files.read_record(settings.data)
+        keep_rules.check_removed(stored.keep_rules if stored is not None else (), settings.removed_rules)
+    startup.check_free(settings)
 
-    def on_ray_started(ray_run: RayRun) -> None:
-        note_start(settings, ray_run, "up", users)
+    def on_ray_started(ray_run: files.RayRun) -> None:
+        startup.note_start(settings, ray_run, "up", users)
         _register(settings.data)
 
     try:
         if ray_address is not None:
-            ray_run = RayRun(ray_address)
+            ray_run = files.RayRun(ray_address)
             on_ray_started(ray_run)
         else:
             progress("starting Ray")
-            ray_run = start_head(settings.data, on_ray_started, timeout_s, prepare_join)
-            join(ray_run.address, head_environment(Path(ray_run.token_file)))
+            ray_run = start_head(settings.data, on_ray_started, timeout_s, head.prepare_join)
+            join(ray_run.address, head.head_environment(Path(ray_run.token_file)))
         desired, _ = start_system(settings, ray_run, "up", timeout_s=timeout_s, users=users, progress=progress)
     except NeedsRescue:
         raise  # Leave the system running, because a rescue needs its stores.
     except BaseException:
         # Remove the run files last: if this process is killed meanwhile, `down` can still find the leftovers.
-        if (run_file := find_run_file(settings.data)) is not None:
+        if (run_file := files.find_run_file(settings.data)) is not None:
             end_head(run_file.ray, settings.data)
-            remove_run_files(run_file)
+            files.remove_run_files(run_file)
         raise
-    written = find_run_file(settings.data)
+    written = files.find_run_file(settings.data)
     if written is None:
         raise LaunchError(f"the system of {settings.data} was stopped while it was starting: start it again")
     return UpResult(written, False, overshadowed, {}, other_rules=_other_rules(settings, desired.record))
 
 
-def check_same(settings: Settings, run_file: RunFile, ray_address: str | None) -> None:
+def check_same(settings: Settings, run_file: files.RunFile, ray_address: str | None) -> None:
     """Raise `SettingsDiffer` if the settings differ from the running system's in a way that needs a restart."""
     stop_first = f"`{shell_command_line('down', '--data', settings.data)}` first"
-    if ray_address is not None and ray_address != AUTO and not is_same_address(ray_address, run_file.ray.address):
+    if ray_address is not None and ray_address != head.AUTO and not is_same_address(ray_address, run_file.ray.address):
         where = f"on the Ray at {run_file.ray.address}" if run_file.ray.address else "inside a program"
         can_move = run_file.ray.address and not run_file.ray.temp_dir and run_file.started_by == "up"
         remedy = "add --move to move it" if can_move else stop_first
         raise SettingsDiffer(f"the system is already running {where}: omit --ray-address, or {remedy}")
-    record = read_record(settings.data)
+    record = files.read_record(settings.data)
     if record is not None:
         address = next(iter(run_file.addresses), "")
         if record.places is not None:  # Take the first store's port from the record, because that store may be down.
-            address = f"{address.rpartition(':')[0]}:{record.places.ports.get(store_name(1), 0)}"
+            address = f"{address.rpartition(':')[0]}:{record.places.ports.get(files.store_name(1), 0)}"
         check_running(settings, record, address, stop_first)
 
 
@@ -327,19 +290,19 @@ def _other_system(data: Path) -> str:
     """Return the data directory of another system that `up` has started and that runs, or ""."""
     for directory, path in systems_of_up().items():
         with contextlib.suppress(TrilogueError):
-            if directory != data.resolve() and (other := read_run_file(path)) is not None and is_responding(other):
+            if directory != data.resolve() and (other := files.read_run_file(path)) is not None and is_responding(other):
                 return other.data
     return ""
 
 
 def _register(data: Path) -> Path | None:
     """Make the system known to this user's clients and commands, and return the user's run file, if that is writable."""
-    if (users := writable_user_run_file()) is not None:
+    if (users := files.writable_user_run_file()) is not None:
         record_up(data)
     return users
 
 
-def down(address: str | None, data: Path | None, progress: Progress) -> RunFile | None:
+def down(address: str | None, data: Path | None, progress: Progress) -> files.RunFile | None:
     """Stop a system that `up` started or a program left behind. Return its run file, or None if it was not running.
 
     Raises `LaunchError` if the program that launched the system still runs, or if the system was started on another machine.
@@ -351,10 +314,10 @@ def down(address: str | None, data: Path | None, progress: Progress) -> RunFile 
     return stopped
 
 
-def _stop(run_file: RunFile, progress: Progress) -> RunFile | None:
-    refuse_root(Path(run_file.data), "run.json")
+def _stop(run_file: files.RunFile, progress: Progress) -> files.RunFile | None:
+    file_owners.refuse_root(Path(run_file.data), "run.json")
     if run_file.started_by == "launch":
-        if not _is_only_silent(run_file) and find_alive(Path(run_file.data)) is None:
+        if not _is_only_silent(run_file) and startup.find_alive(Path(run_file.data)) is None:
             return None
         if _has_program(run_file):
             raise LaunchError(
@@ -363,16 +326,16 @@ def _stop(run_file: RunFile, progress: Progress) -> RunFile | None:
             )
     if run_file.ray.session_id:
         progress("stopping the actors and Ray")
-        end_workers(run_file)
+        startup.end_workers(run_file)
         ended = end_head(run_file.ray, Path(run_file.data)) > 0
     else:
         progress(f"stopping the actors on Ray at {run_file.ray.address}")
         ended = _stop_on_joined_ray(run_file)
-    remove_run_files(run_file)
+    files.remove_run_files(run_file)
     return run_file if ended else None
 
 
-def _is_only_silent(run_file: RunFile) -> bool:
+def _is_only_silent(run_file: files.RunFile) -> bool:
     """Return whether a shared Ray still has the system although no actor responds, as when its nodes install packages.
 
     Raises `LaunchError` if its Supervisor stays silent.
@@ -385,16 +348,16 @@ def _is_only_silent(run_file: RunFile) -> bool:
     except LaunchError:
         return False
     with contextlib.suppress(SettingsDiffer):  # That Ray now runs another system.
-        return find_running(settings_of(data=run_file.data), data_is_given=True) is not None
+        return launcher.find_running(settings_of(data=run_file.data), data_is_given=True) is not None
     return False
 
 
-def _has_program(run_file: RunFile) -> bool:
+def _has_program(run_file: files.RunFile) -> bool:
     """Return whether the program that launched this system still runs, or any job is inside its `with launch()` block."""
-    ray_run, record = run_file.ray, read_record(Path(run_file.data))
+    ray_run, record = run_file.ray, files.read_record(Path(run_file.data))
     if ray_run.temp_dir or not ray_run.address or record is None:
         return True  # Such a system would have ended with its program.
-    if LAUNCHER in ray_run.pids and ray_run.boot == boot_mark() and alive(ray_run.pids[LAUNCHER]):
+    if files.LAUNCHER in ray_run.pids and ray_run.boot == head.boot_mark() and head.alive(ray_run.pids[files.LAUNCHER]):
         return True
     if not is_connected():
         join(ray_run.address)
@@ -403,12 +366,12 @@ def _has_program(run_file: RunFile) -> bool:
     return not wait_for(lambda: not is_held(record.namespace), DEFAULT_LIMITS.ray_restart_ms)
 
 
-def _find_run_file_to_stop(address: str | None, data: Path | None) -> RunFile | None:
+def _find_run_file_to_stop(address: str | None, data: Path | None) -> files.RunFile | None:
     if address is None and not os.environ.get("TRILOGUE_ADDRESS"):
         run_file = local_run_file(data)
         if run_file is None and data is None and node_data() is not None:
             with contextlib.suppress(Unavailable):
-                host = machine_of(locate(None, None).addresses[0])
+                host = placement.machine_of(locate(None, None).addresses[0])
                 raise LaunchError(f"this node has none of the system's stores: run `trilogue down` on {host}")
         if run_file is None or not os.environ.get("TRILOGUE_TOKEN_FILE"):
             return run_file
@@ -426,7 +389,7 @@ def _find_run_file_to_stop(address: str | None, data: Path | None) -> RunFile | 
     return run_file
 
 
-def _stop_on_joined_ray(run_file: RunFile) -> bool:
+def _stop_on_joined_ray(run_file: files.RunFile) -> bool:
     """Stop the actors of a system that joined an existing Ray cluster. Return false if it had no actors there."""
     try:
         if not is_connected():
@@ -437,7 +400,7 @@ def _stop_on_joined_ray(run_file: RunFile) -> bool:
                 f"the system is running, and only Ray can stop it: {error} Or run `ray stop` on each machine"
             ) from None
         return False
-    cluster = find_running(settings_of(data=run_file.data), data_is_given=True)
+    cluster = launcher.find_running(settings_of(data=run_file.data), data_is_given=True)
     if cluster is None:
         return False
     cluster.shutdown()

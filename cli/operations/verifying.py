@@ -21,10 +21,8 @@ from trilogue.cluster.running.locate import LocatedSystem, data_unless_running, 
 from trilogue.cluster.running.status import gather, stores_in, writer_of
 from trilogue.cluster.status_types import SystemStatus
 from trilogue.cluster.terminal import Bars, run, shell_command_line
-from trilogue.cluster.verify.running_system import verify
-from trilogue.cluster.verify.stopped_system import verify_down
-from trilogue.data_tools.backups.checking import verify_backup
-from trilogue.data_tools.backups.manifest import is_backup
+from trilogue.cluster.verify import running_system, stopped_system
+from trilogue.data_tools.backups import checking, manifest
 from trilogue.data_tools.backups.places import Directory
 
 
@@ -35,17 +33,17 @@ def verify_up_or_down(address: str | None, data: Path | None, bars: Bars) -> dic
         return verify_directory(directory, bars)
     system = locate(address, data)
     system.trust.need_all_rights("read the stores")
-    return run(verify(system, bars))
+    return run(running_system.verify(system, bars))
 
 
 def verify_directory(data: Path, bars: Bars) -> dict[str, Any]:
     """Return the report for a backup or a stopped system. Raises the errors of `verify_down`."""
-    return verify_backup(Directory(data), bars) if _is_backup(data) else verify_down(data, bars)
+    return checking.verify_backup(Directory(data), bars) if _is_backup(data) else stopped_system.verify_down(data, bars)
 
 
 def _is_backup(data: Path) -> bool:
     place = Directory(data)
-    return is_backup(place, place.files())
+    return manifest.is_backup(place, place.files())
 
 
 START_TIMEOUT_S: Final = 180
@@ -115,7 +113,7 @@ def _verify_until_intact(system: LocatedSystem, bars: Bars) -> None:
     """Repeat `verify` until the system is intact or the backfill stalls. Reading a damaged frame triggers its backfill."""
     filled, deadline = -1, 0.0
     while True:
-        report, status = run(verify(system, bars)), run(gather(system))
+        report, status = run(running_system.verify(system, bars)), run(gather(system))
         previous, filled = filled, sum(store["frames_filled"] for store in stores_in(status["actors"]).values())
         if filled != previous:
             deadline = time.monotonic() + STALL_TIMEOUT_S

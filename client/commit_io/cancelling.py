@@ -44,23 +44,11 @@ from trilogue.client.commit_io.partition_io import PartitionAccess, with_partiti
 from trilogue.client.commit_io.resuming import resume_calls
 from trilogue.client.connection.queries import History
 from trilogue.client.parts import ClientParts
+from trilogue.commits import long_calls, origins, timers
 from trilogue.commits.calls.outcomes import Cancellation, is_cancellation
 from trilogue.commits.commit import SIGNALLED, GroupSessionNames, HandlerCommit
 from trilogue.commits.failures import FailureNote, NoteKind
-from trilogue.commits.long_calls import (
-    PASSING_ON,
-    RENAMED_KIND,
-    REQUEST_KIND,
-    SIGNALS_BYTES_MAX,
-    SIGNALS_MAX,
-    WOKEN_KIND,
-    CallSignal,
-    asks_once,
-    stop_of,
-    token_of,
-)
-from trilogue.commits.origins import with_timer
-from trilogue.commits.timers import without
+from trilogue.commits.long_calls import RENAMED_KIND, WOKEN_KIND, CallSignal, token_of
 
 POLL_FIRST_S: Final = 0.004
 POLL_S_MAX: Final = 0.25
@@ -147,7 +135,7 @@ async def _is_answered(
         return False  # The usual signal needs no journal.
     if (logged := await journal_of(access, names, session, commit)) is None:
         raise Unavailable(f"a worker has changed the journal of {session!r} concurrently: try again")
-    if not asks_once(next((one[3] for one in entries_of_kind(commit, logged, REQUEST_KIND)), None)):
+    if not long_calls.asks_once(next((one[3] for one in entries_of_kind(commit, logged, long_calls.REQUEST_KIND)), None)):
         return False
     renamed = {
         name: recorded for *_, (kind, name, recorded) in entries_of_kind(commit, logged, RENAMED_KIND) if kind == "signal"
@@ -169,7 +157,7 @@ def _note_for(run: PresentRun, signal: CallSignal, limits: Limits) -> FailureNot
 
 
 def _check_room(commit: HandlerCommit, signal: CallSignal, limits: Limits, is_restricted: bool) -> None:
-    bytes_max = min(SIGNALS_BYTES_MAX, limits.body_bytes_max // BODY_SHARE)
+    bytes_max = min(long_calls.SIGNALS_BYTES_MAX, limits.body_bytes_max // BODY_SHARE)
     if signal.size_bytes > bytes_max // 2:
         text = f"the signal {signal.name!r} takes {signal.size_bytes:,} bytes, and the limit is {bytes_max // 2:,}"
         raise MessageTooLarge(f"{text}: store the value in a session, and signal its seq")
@@ -178,7 +166,7 @@ def _check_room(commit: HandlerCommit, signal: CallSignal, limits: Limits, is_re
         halves = 4 if commit.suspension is not None and signal.name in commit.suspension.receives else halves + 1
     room_bytes = min(halves * bytes_max // 2, max(bytes_max, limits.body_bytes_max - MIB))  # A commit takes up to 1 MiB.
     size_bytes = sum(one.size_bytes for one in (*commit.signals, signal))
-    if 2 * len(commit.signals) >= halves * SIGNALS_MAX or size_bytes > room_bytes:
+    if 2 * len(commit.signals) >= halves * long_calls.SIGNALS_MAX or size_bytes > room_bytes:
         raise Overloaded(f"the actor has no room beside the {len(commit.signals):,} signals that its calls have not received")
 
 
@@ -260,8 +248,8 @@ async def cancel_calls(
 
 def holds_calls(commit: HandlerCommit) -> bool:
     """Return whether the commit's unfinished call has a stop that has yet to reach the calls that it awaits."""
-    stop = stop_of(commit.cursor + 1)
-    return stop in commit.signals and commit.taken.get(stop.token, PASSING_ON) == PASSING_ON
+    stop = long_calls.stop_of(commit.cursor + 1)
+    return stop in commit.signals and commit.taken.get(stop.token, long_calls.PASSING_ON) == long_calls.PASSING_ON
 
 
 async def announce_stop(access: PartitionAccess, names: GroupSessionNames, session: str) -> None:
@@ -274,7 +262,7 @@ async def announce_stop(access: PartitionAccess, names: GroupSessionNames, sessi
 
 def _with_stops(commit: HandlerCommit, seqs: Collection[int]) -> HandlerCommit:
     """Return the commit with stops for these calls. If the first has failed, its next attempt is due at once."""
-    new, parked = [stop for stop in map(stop_of, seqs) if stop not in commit.signals], commit.parked
+    new, parked = [stop for stop in map(long_calls.stop_of, seqs) if stop not in commit.signals], commit.parked
     has_failed = parked is not None and parked.attempts and not parked.timer and parked.seq in seqs and commit.claim is None
     if parked is not None and has_failed and (new or commit.needs_operator):
         parked = parked._replace(retry_us=SIGNALLED)
@@ -326,7 +314,7 @@ def _closing_note(seq: int, run: PresentRun, *, stops: bool) -> FailureNote | No
     goes_on = run.commit.has_begun(run.seq) or (not stops and _has_begun(seq, run, stops=stops))
     if (failure := run.failure) is None or (goes_on and not run.has_failed):
         return None
-    signals = [stop_of(failure.seq)] if stops and run.has_journal else []
+    signals = [long_calls.stop_of(failure.seq)] if stops and run.has_journal else []
     is_noted = run.notes.is_called_off(failure) and all(one in run.notes.signals_since(failure) for one in signals)
     return None if is_noted else failure.followed_by(NoteKind.CLOSED, signals)
 
@@ -339,7 +327,7 @@ async def cancel_call(parts: ClientParts, group: str, session: str, seq: int, *,
         has_workers = running and bool((await access.workers()).get(group))
         run = await present_run(access, names, session, seq)
         if running and is_first_attempt:  # A later attempt could find its own stop.
-            if stop_of(run.seq).token in run.commit.taken:
+            if long_calls.stop_of(run.seq).token in run.commit.taken:
                 return await _ends_by_earlier_stop(parts, group, session, run.seq, run.commit)
             is_first_attempt = False
         run, verdict = await call_off(access, names, session, seq, run, stops=running)
@@ -375,7 +363,7 @@ async def _was_cancelled(
     The call may end before its worker has seen the stop, so this waits for the worker. After a failover, one that is not yet
     connected may be running the call. Only a suspended call is sure to get its stop from such a worker.
     """
-    stop = stop_of(seq)
+    stop = long_calls.stop_of(seq)
 
     def is_decided(commit: HandlerCommit) -> bool:
         is_asleep = commit.needs_operator or (commit.suspension is not None and not has_workers)
@@ -417,9 +405,9 @@ async def cancel_timer(parts: ClientParts, group: str, session: str, name: str) 
         if commit.claim is not None or any(timer == f"!{name}" and timer in commit.timers for timer, _ in begun):
             raise UsageError(f"{session!r} is running a call: wait for its end, or pause the actor first")
         return commit._replace(
-            timers=without(commit.timers, name),
+            timers=timers.without(commit.timers, name),
             steps_timer=commit.steps_timer if commit.steps else "",
-            trail=with_timer(commit.trail, commit.cursor, name, 0),
+            trail=origins.with_timer(commit.trail, commit.cursor, name, 0),
         )
 
     async def once(access: PartitionAccess, names: GroupSessionNames) -> bool:

@@ -19,17 +19,8 @@ from trilogue.actors.protocol.format.handler_sessions import LogKind
 from trilogue.client.commit_io.partition_io import PartitionAccess, partition_for
 from trilogue.client.connection.routes import Divided
 from trilogue.client.reading.bulk import SeqRange
-from trilogue.commits.chunked_log import (
-    CHUNKS_AT_ONCE_MAX,
-    MISSING_TIMERS,
-    Append,
-    ChunkReader,
-    RecordReader,
-    is_manifest,
-    states_of,
-    unread_log,
-    with_records,
-)
+from trilogue.commits import chunked_log
+from trilogue.commits.chunked_log import CHUNKS_AT_ONCE_MAX, Append, ChunkReader, RecordReader, states_of
 from trilogue.commits.commit import NO_LOGS, GroupSessionNames, HandlerCommit, unpack
 from trilogue.commits.commit_codec import commit_of
 from trilogue.commits.state_log import StateReader, StoredState, inline
@@ -84,7 +75,7 @@ async def read_state(
 
     If chunks of the newest commit are missing, the state is the manifest itself, which `StateCodec` refuses to load.
     """
-    if not is_manifest(packed):
+    if not chunked_log.is_manifest(packed):
         return inline(packed)
     reader = StateReader(packed)
     if await read_chunks(access, states_of(names, session), reader, attempts):
@@ -138,11 +129,11 @@ async def load_log(
 
     If chunks of the newest commit are missing, return `commit` itself.
     """
-    unread = unread_log(commit)
+    unread = chunked_log.unread_log(commit)
     assert unread is not None
     kind, packed = unread
     if (reader := await read_log(access, names, session, kind, packed, attempts)) is not None:
-        finish = partial(with_records, commit, kind, reader.records)
+        finish = partial(chunked_log.with_records, commit, kind, reader.records)
         return await asyncio.to_thread(finish) if len(reader.records) > INDEXED_IN_LOOP_RECORDS_MAX else finish()
     [(_, body)] = await attempts(partial(access.newest, [names.commits(session)]))
     logs = commit_of(body).logs if body else None
@@ -156,7 +147,7 @@ async def with_timers(access: PartitionAccess, names: GroupSessionNames, session
     if (loaded := await load_log(access, names, session, commit)) is None:
         raise Unavailable(f"a worker kept changing the timers of {session!r} concurrently: try again")
     if loaded is commit:
-        raise UsageError(MISSING_TIMERS)
+        raise UsageError(chunked_log.MISSING_TIMERS)
     return loaded
 
 

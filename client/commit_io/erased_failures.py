@@ -31,21 +31,12 @@ from trilogue.client.commit_io.kept_failures import NotesCache, read_failures, r
 from trilogue.client.commit_io.partition_io import PartitionAccess, access_to
 from trilogue.client.parts import ClientParts
 from trilogue.client.reading.bulk import SeqRange
+from trilogue.commits import failures as stored_failures
 from trilogue.commits.calls.call_messages import unpack_call
 from trilogue.commits.calls.continuations import Continuation, without_continuation
 from trilogue.commits.chunked_log import manifest_of
 from trilogue.commits.commit import GroupSessionNames, HandlerCommit
-from trilogue.commits.failures import (
-    ActorFailures,
-    FailureNote,
-    NoteKind,
-    Shelf,
-    kept_sessions,
-    note_in,
-    notes_of,
-    unpack_note,
-    work_of,
-)
+from trilogue.commits.failures import ActorFailures, FailureNote, NoteKind, Shelf, kept_sessions, notes_of, unpack_note, work_of
 
 
 class Removals(NamedTuple):
@@ -240,7 +231,7 @@ async def _erase_work(access: PartitionAccess, name: str, failure: FailureNote, 
 
 
 async def _without_note(failures: Collection[FailureNote], newest: NumberedCommit) -> HandlerCommit | None:
-    return newest.commit._replace(failure_note=None) if note_in(newest.commit) in failures else None
+    return newest.commit._replace(failure_note=None) if stored_failures.note_in(newest.commit) in failures else None
 
 
 async def erase_notes(access: PartitionAccess, names: GroupSessionNames, session: str, notes: Collection[FailureNote]) -> None:

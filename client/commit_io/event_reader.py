@@ -24,8 +24,7 @@ from trilogue.actors.runtime.clocks import time_of
 from trilogue.client import ownership
 from trilogue.client.calls.events import CallEvent, CallProgress
 from trilogue.client.calls.own_calls import OwnEvents, own_body, standing_of
-from trilogue.client.commit_io.cancelling import check_call_exists
-from trilogue.client.commit_io.kept_failures import present_run
+from trilogue.client.commit_io import cancelling, kept_failures
 from trilogue.client.commit_io.partition_io import PartitionAccess, access_to, read_limits, retry_forever, with_partition_for
 from trilogue.client.connection.queries import History
 from trilogue.client.parts import ClientParts
@@ -109,7 +108,7 @@ async def pages(history: History, name: str, after: int, upto: int) -> AsyncGene
 async def check_call_is_known(parts: ClientParts, session: str, seq: int) -> None:
     """Raise `UsageError` if there is no such call, and `Forbidden` if the token may not see it."""
     if parts.caller.may_read(session):
-        await check_call_exists(parts.history, session, seq)
+        await cancelling.check_call_exists(parts.history, session, seq)
     else:
         await own_body(parts.links, session, seq)
 
@@ -278,7 +277,7 @@ async def progress_of(parts: ClientParts, group: str, session: str, seq: int, *,
 async def _read(session: str, seq: int, shows_actors: bool, access: PartitionAccess, names: GroupSessionNames) -> CallProgress:
     parts, group = access.parts, names.group
     if has_all_rights := parts.links.routes.trust.rights is None:
-        run = await present_run(access, names, session, seq)
+        run = await kept_failures.present_run(access, names, session, seq)
         runs, has_failed = [run.seq, *sorted((one for one in run.seqs if one < run.seq), reverse=True)], run.has_failed
     else:  # Only the notes of failures lead to a continuation, and most tokens may not read those.
         await check_call_is_known(parts, session, seq)

@@ -31,27 +31,14 @@ from trilogue.client.commit_io.chunk_io import journal_of, once, read_chunks
 from trilogue.client.commit_io.partition_io import PartitionAccess, with_partition_for
 from trilogue.client.parts import ClientParts
 from trilogue.client.reading.bulk import SeqRange
+from trilogue.commits import failures
+from trilogue.commits.calls import large_values, outcomes
 from trilogue.commits.calls.call_messages import StoredEvent
 from trilogue.commits.calls.continuations import Continuation, continuation_of
-from trilogue.commits.calls.large_values import ref_of_body
-from trilogue.commits.calls.outcomes import is_error
 from trilogue.commits.chunked_log import NO_LOG, Append, RecordReader
 from trilogue.commits.commit import NO_LOGS, GroupSessionNames, HandlerCommit, pack, unpack
 from trilogue.commits.commit_codec import commit_of
-from trilogue.commits.failures import (
-    ActorFailures,
-    EndedCall,
-    FailedWork,
-    FailureNote,
-    ListedFailure,
-    NoteKind,
-    Shelf,
-    note_in,
-    notes_of,
-    unpack_listed,
-    work_in,
-    work_of,
-)
+from trilogue.commits.failures import ActorFailures, FailedWork, FailureNote, note_in, notes_of, unpack_listed, work_of
 
 PAGE_ACTORS: Final = 250
 CACHED_ACTORS_MAX: Final = 64
@@ -95,14 +82,14 @@ async def log_time_us(access: PartitionAccess, names: GroupSessionNames) -> int:
 
 
 async def keep_work(
-    access: PartitionAccess, names: GroupSessionNames, session: str, ended: EndedCall, number: int
-) -> tuple[FailureNote, ListedFailure]:
+    access: PartitionAccess, names: GroupSessionNames, session: str, ended: failures.EndedCall, number: int
+) -> tuple[FailureNote, failures.ListedFailure]:
     """Write what precedes the successor of commit `number`. Return its note, and the list's new entry."""
     note = ended.note._replace(commit_number=number + 1)
     logged = await journal_of(access, names, session, ended.commit)
     work = ended.work._replace(entries=[*(logged or ()), *(ended.commit.logs or NO_LOGS).new_entries])
     size_bytes = len(work.body) + len(work.traceback) + sum(map(len, (*work.steps.values(), *work.entries)))
-    large = ref_of_body(work.body)
+    large = large_values.ref_of_body(work.body)
     entry = ended.listed(session, size_bytes + (0 if large is None else large.size_bytes))
 
     async def write_chunks() -> bytes:
@@ -124,13 +111,13 @@ async def read_work(access: PartitionAccess, names: GroupSessionNames, session: 
     """Return the work of a failure, or None if it is not stored any more."""
     reader = RecordReader(failure.work)
     is_whole = bool(failure.work) and await read_chunks(access, work_of(names, session, failure.shelf), reader, once)
-    return work_in(reader.records) if is_whole else None
+    return failures.work_in(reader.records) if is_whole else None
 
 
 async def read_published(access: PartitionAccess, names: GroupSessionNames, actors: Sequence[ActorFailures]) -> None:
     """Add the published notes that these actors, which must be distinct, have not read yet."""
     for some in batched(actors, PAGE_ACTORS, strict=False):
-        page = {notes_of(names, one.session, shelf): (one, shelf) for one in some for shelf in Shelf}
+        page = {notes_of(names, one.session, shelf): (one, shelf) for one in some for shelf in failures.Shelf}
         heads = await access.heads(page)
         spans = [SeqRange(name, actor.read_upto[shelf], heads[name]) for name, (actor, shelf) in page.items()]
         async with aclosing(access.runs(*spans)) as runs:
@@ -175,7 +162,7 @@ async def published_failures(
 
     Later calls may add to the same objects, so add only notes that are committed.
     """
-    shelves = {session: [notes_of(names, session, shelf) for shelf in Shelf] for session in sessions}
+    shelves = {session: [notes_of(names, session, shelf) for shelf in failures.Shelf] for session in sessions}
     heads = await access.heads(chain.from_iterable(shelves.values()))
     actors = {session: ActorFailures(session) for session in sessions}
     counts = {session: sum(heads[name] for name in own) for session, own in shelves.items()}
@@ -211,7 +198,7 @@ async def failures_of(access: PartitionAccess, names: GroupSessionNames, session
 class ListEntry(NamedTuple):
     seq: int
     stored_at_us: int
-    failure: ListedFailure
+    failure: failures.ListedFailure
 
 
 async def entries_in(access: PartitionAccess, span: SeqRange) -> list[ListEntry]:
@@ -266,7 +253,7 @@ async def present_run(access: PartitionAccess, names: GroupSessionNames, session
     [newest] = await access.newest([names.commits(session)])  # First, so that no note is missed.
     _, body = newest
     commit = commit_of(body) if body else HandlerCommit(0)
-    shelves = [notes_of(names, session, shelf) for shelf in Shelf]
+    shelves = [notes_of(names, session, shelf) for shelf in failures.Shelf]
     heads = await access.heads([session, *shelves])
     if seq > heads[session]:
         raise UsageError(f"{session!r} has no call {seq}")
@@ -278,7 +265,7 @@ async def present_run(access: PartitionAccess, names: GroupSessionNames, session
         chain = next((one.chain for one in await _continuations_in(access, SeqRange(session, seq - 1, seq))), None)
         if chain is None and not commit.has_begun(seq):  # Retention may have removed the message of a call that has begun.
             return run
-    elif seq in commit.results and not is_error(commit.results[seq]):
+    elif seq in commit.results and not outcomes.is_error(commit.results[seq]):
         return run
     [notes] = await published_failures(access, names, [session])
     notes.add(filter(None, [note_in(commit)]))
@@ -289,7 +276,7 @@ async def present_run(access: PartitionAccess, names: GroupSessionNames, session
     last, (number, _), commits = run.notes.last_end(chain), newest, names.commits(session)
     if last is not None and last.seq > commit.cursor and (await access.heads([commits]))[commits] > number:
         return await present_run(access, names, session, seq)  # The notes are newer than the commit.
-    if last is not None and last.kind == NoteKind.SETTLED:
+    if last is not None and last.kind == failures.NoteKind.SETTLED:
         return run._replace(seq=last.seq, settled=last)
     waiting = await _continuations_in(access, SeqRange(session, commit.cursor, heads[session]))
     return _unsettled(run, chain, [one for one in waiting if one.chain.origin == chain.origin])

@@ -18,23 +18,12 @@ from trilogue.actors.protocol.delivery.feeds import in_feed
 from trilogue.actors.protocol.delivery.named_limits import LimitStatus, LimitWait
 from trilogue.actors.protocol.delivery.permits import HOST_PARTITION
 from trilogue.actors.protocol.errors import ConflictingRetry, Forbidden, NumberTooHigh, TrilogueError, Unavailable
+from trilogue.actors.protocol.format import folds, records
 from trilogue.actors.protocol.format.blocks import reader_runs_of
 from trilogue.actors.protocol.format.compacted_frame import header_of, is_compacted, payload_of_records
-from trilogue.actors.protocol.format.folds import last_index_in
 from trilogue.actors.protocol.format.frames import ANY_FRAME_BYTES
 from trilogue.actors.protocol.format.handler_sessions import CHECKPOINTS
-from trilogue.actors.protocol.format.records import (
-    GONE,
-    KEYED,
-    KIND,
-    RUN,
-    SENT_AT_US,
-    SESSION,
-    Run,
-    TrimmedRun,
-    size_of,
-    unpack_items,
-)
+from trilogue.actors.protocol.format.records import GONE, KEYED, KIND, RUN, SENT_AT_US, SESSION, Run, TrimmedRun, size_of
 from trilogue.actors.protocol.ids import HIDDEN, RESERVED, check_session, is_imported_id, partition_of, sender_of
 from trilogue.actors.protocol.layout import Layout
 from trilogue.actors.protocol.sequencing.conditional_writes import RunOutcome
@@ -45,16 +34,8 @@ from trilogue.actors.status import BlockingCall
 from trilogue.client.connection.queries import History
 from trilogue.client.parts import ClientParts
 from trilogue.client.reading.bulk import SeqRange, SessionBounds, each
-from trilogue.commits.commit import (
-    AT_ONCE,
-    REMOVED,
-    SPAN_US,
-    WRITER,
-    GroupSessionNames,
-    HandlerCommit,
-    check_group,
-    pack,
-)
+from trilogue.commits import commit
+from trilogue.commits.commit import REMOVED, SPAN_US, WRITER, GroupSessionNames, HandlerCommit
 from trilogue.commits.commit_codec import commit_of
 
 logger = logging.getLogger(f"{HANDLER_LOGS}.access")
@@ -79,7 +60,7 @@ class PartitionAccess:
         self._bulk = parts.bulk
 
     def names_of(self, group: str) -> GroupSessionNames:
-        return GroupSessionNames(check_group(group), self.partition, self.layout.partitions)
+        return GroupSessionNames(commit.check_group(group), self.partition, self.layout.partitions)
 
     async def heads(self, sessions: Iterable[str]) -> dict[str, int]:
         return await self.history.heads(sessions)
@@ -171,7 +152,7 @@ class PartitionAccess:
         """
 
         def runs_in(frame: bytes) -> Iterator[Any]:
-            for item in unpack_items(payload_of_records(frame)):
+            for item in records.unpack_items(payload_of_records(frame)):
                 if item[KIND] in (RUN, KEYED):
                     yield item
                 elif item[KIND] == GONE and header_of(frame, ANY_FRAME_BYTES).index > gone_above:
@@ -188,7 +169,7 @@ class PartitionAccess:
                 for run in runs:
                     bodies = Run._make(run[: len(Run._fields)]).bodies
                     bodies[:] = [body if type(body) is bytes else b"" for body in bodies]  # Erased bodies become empty.
-            return min(upto, last_index_in(frames, above)), runs
+            return min(upto, folds.last_index_in(frames, above)), runs
 
         last = min(upto, above + self.limits.page_messages_max)
         return await self._bulk.stores_of(self.log).ask(read, wire.Frames(above + 1, last))
@@ -250,9 +231,9 @@ class PartitionAccess:
         """Delete the session if its last seq is `if_head`. `seq` is as in a `Mutation`."""
         return await self.parts.mutations.once(Mutation(session, DELETE, if_head=if_head, seq=seq), "operator", self.layout)
 
-    async def wake(self, names: GroupSessionNames, session: str, due_us: int = AT_ONCE) -> None:
+    async def wake(self, names: GroupSessionNames, session: str, due_us: int = commit.AT_ONCE) -> None:
         """Make the partition's worker reload the session at this time."""
-        await self.note(names.alarms(due_us // SPAN_US), pack((due_us, session)))
+        await self.note(names.alarms(due_us // SPAN_US), commit.pack((due_us, session)))
 
     async def groups(self) -> dict[str, bool]:
         """Return {group: whether it still exists} for every group that was ever created in this partition."""

@@ -15,15 +15,9 @@ from trilogue.actors.net.request_strategies import retry_until
 from trilogue.actors.protocol.errors import NoResult, UsageError
 from trilogue.actors.protocol.ids import OUTBOX_ID_HEX_DIGITS, partition_of, sender_id_of
 from trilogue.actors.protocol.layout import Layout
+from trilogue.client.commit_io import kept_failures
 from trilogue.client.commit_io.erased_failures import erase, erase_withdrawn, is_withdrawn
-from trilogue.client.commit_io.kept_failures import (
-    failures_of,
-    failures_of_all,
-    find_present_run,
-    log_time_us,
-    publish,
-    read_work,
-)
+from trilogue.client.commit_io.kept_failures import failures_of_all, publish, read_work
 from trilogue.client.commit_io.partition_io import PartitionAccess, with_partition_for
 from trilogue.client.parts import ClientParts
 from trilogue.commits.calls.call_messages import pack_call, unpack_call
@@ -50,7 +44,7 @@ async def resume_calls(
     results: list[int | NoResult] = []
 
     async def once(access: PartitionAccess, names: GroupSessionNames) -> None:
-        actor = await failures_of(access, names, session)
+        actor = await kept_failures.failures_of(access, names, session)
         while len(results) < len(pickers):
             results.append(await _resume(access, names, actor, pickers[len(results)](actor), choice))
 
@@ -74,7 +68,7 @@ async def _resume(
     session = actor.session
     if failure is not None and (seq := actor.next_seq(failure)) is not None:
         return seq
-    if failure is None or not failure.is_kept(await log_time_us(access, names)):
+    if failure is None or not failure.is_kept(await kept_failures.log_time_us(access, names)):
         periods = f"errors are kept for {Shelf.ERRORS.kept_days} days, and refusals for {Shelf.REFUSALS.kept_days}"
         return NoResult(f"{session!r} keeps no such failed call: it has not failed, was cancelled, or has expired ({periods})")
     work = await read_work(access, names, session, failure)
@@ -110,7 +104,7 @@ async def parked_run(parts: ClientParts, group: str, session: str, seq: int) -> 
     commit = await parked_commit(parts, group, session)
     if commit is None or commit.unfinished_timer:
         return None
-    run = await find_present_run(parts, group, session, seq)
+    run = await kept_failures.find_present_run(parts, group, session, seq)
     return run.seq if run.seq == commit.cursor + 1 else None
 
 

@@ -16,12 +16,11 @@ from trilogue.actors.protocol.sequencing.restricted_calls import is_restricted
 from trilogue.client.calls.events import CallProgress
 from trilogue.client.calls.interface import MethodInterface
 from trilogue.client.calls.pending_schedules import PendingSchedule, by_due_time, method_of, pending_schedule
+from trilogue.client.commit_io import kept_failures, resuming
 from trilogue.client.commit_io.cancelling import SignalRequest, cancel_call, signal_call
 from trilogue.client.commit_io.chunk_io import entries_of_kind, journal_of, with_timers
 from trilogue.client.commit_io.event_reader import EventReader, check_call_is_known, progress_of
-from trilogue.client.commit_io.kept_failures import find_present_run
 from trilogue.client.commit_io.partition_io import PartitionAccess, with_partition_for
-from trilogue.client.commit_io.resuming import check_not_parked, find_continuations, resume_calls
 from trilogue.client.parts import ClientParts
 from trilogue.commits.calls.call_messages import SCHEDULE, SEND, UNSCHEDULE, CallMessage, OutgoingSignal, unpack_call
 from trilogue.commits.calls.continuations import Choice
@@ -67,7 +66,7 @@ class CommittedCalls:
 
     async def is_done(self, group: str, session: str, seq: int) -> bool:
         if self._parts.links.routes.trust.rights is None:
-            return (await find_present_run(self._parts, group, session, seq)).has_ended
+            return (await kept_failures.find_present_run(self._parts, group, session, seq)).has_ended
         await check_call_is_known(self._parts, session, seq)
         try:  # Most tokens may not read commits, and a SessionActor responds only once the call has ended.
             with contextlib.suppress(NoResult):
@@ -97,20 +96,20 @@ class CommittedCalls:
 
     async def resume(self, group: str, session: str, seq: int, choice: Choice | None) -> int:
         if choice is not None:
-            await check_not_parked(self._parts, group, session, seq)
-        [resumed] = await resume_calls(self._parts, group, session, [lambda actor: actor.failure_of(seq)], choice)
+            await resuming.check_not_parked(self._parts, group, session, seq)
+        [resumed] = await resuming.resume_calls(self._parts, group, session, [lambda actor: actor.failure_of(seq)], choice)
         if isinstance(resumed, NoResult):
             raise NoResult(f"call {seq} cannot be resumed: {resumed}")
         return resumed
 
     async def resumed_as(self, group: str, session: str, seq: int) -> int | None:
         with contextlib.suppress(Forbidden, UsageError):  # Most tokens may not read commits.
-            if (run := await find_present_run(self._parts, group, session, seq)).seq > seq:
+            if (run := await kept_failures.find_present_run(self._parts, group, session, seq)).seq > seq:
                 return run.seq
         return None
 
     async def continuations(self, calls: Mapping[tuple[str, str], Collection[int]]) -> dict[tuple[str, int], bytes]:
-        return await find_continuations(self._parts, calls)
+        return await resuming.find_continuations(self._parts, calls)
 
     def events(self, group: str, session: str, seq: int, after: int) -> EventReader:
         return EventReader(self._parts, group, session, seq, after)

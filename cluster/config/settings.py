@@ -30,28 +30,11 @@ from trilogue.actors.runtime import system_calls
 from trilogue.actors.text_files import read_text
 from trilogue.client.addresses import host_problem, shown_address
 from trilogue.client.paths import absolute_data_path
+from trilogue.cluster import files, terminal
+from trilogue.cluster.config import quantities
 from trilogue.cluster.config.keep_rules import EVERY_RULE, NONE, Keep, changed_rules, options_text, parse_rules
 from trilogue.cluster.config.partitions import check_growth, partitions_for
-from trilogue.cluster.config.quantities import (
-    KeepBytes,
-    KeepFor,
-    bytes_of,
-    bytes_text,
-    seconds_of,
-    size_of,
-    time_text,
-)
-from trilogue.cluster.files import (
-    ClusterRecord,
-    data_home,
-    make_directory,
-    read_record,
-    store_name,
-    time_of,
-    write_record,
-    write_whole,
-)
-from trilogue.cluster.terminal import shell_word
+from trilogue.cluster.files import ClusterRecord, store_name
 
 COPIES_DEFAULT: Final = 3
 SPARE_STORES: Final = 1
@@ -122,14 +105,14 @@ def settings_of(
     stores: int | Sequence[str] | None = None,
     min_copies: int | None = None,
     spare_sessions: int | None = None,
-    keep_for: KeepFor | None = None,
-    keep_bytes: KeepBytes | None = None,
+    keep_for: quantities.KeepFor | None = None,
+    keep_bytes: quantities.KeepBytes | None = None,
     listen: str | None = None,
     allow_tmpfs: bool = False,
     name: str | None = None,
     on: str | Sequence[str] | None = None,
     cpus: float | None = None,
-    memory: KeepBytes | None = None,
+    memory: quantities.KeepBytes | None = None,
     tls: str | os.PathLike[str] | None = None,
     mutual: bool | None = None,
     data_moved: bool = False,
@@ -151,8 +134,8 @@ def settings_of(
         stores=stores,
         min_copies=plain_number(min_copies),
         spare_sessions=plain_number(spare_sessions),
-        keep_s=seconds_of(keep_for) if keep_for is not None else None,
-        keep_bytes=bytes_of(keep_bytes) if keep_bytes is not None else None,
+        keep_s=quantities.seconds_of(keep_for) if keep_for is not None else None,
+        keep_bytes=quantities.bytes_of(keep_bytes) if keep_bytes is not None else None,
         keep_rules=(rules or None) if removed else rules,
         removed_rules=removed or None,
         expire_restored=_checked_flag("expire_restored", expire_restored),
@@ -163,7 +146,7 @@ def settings_of(
         on=_parse_on(on) if on else None,
         cpus=plain_number(cpus),
         mutual=bool(mutual) if tls in (ON, OFF) else mutual,
-        memory=size_of("--memory", memory) if memory is not None else None,
+        memory=quantities.size_of("--memory", memory) if memory is not None else None,
         tls=_tls_directory(tls),
         data_moved=_checked_flag("data_moved", data_moved),
     )
@@ -189,7 +172,7 @@ def _data_directory(data: str | os.PathLike[str] | None, name: str | None) -> Pa
         raise InvalidSettings(f"--name {name!r}: write letters, digits, - and _, 64 at most")
     if data is not None:
         return absolute_data_path(data)
-    home = data_home()
+    home = files.data_home()
     return home.with_name(f"{home.name}-{name}") if name else home
 
 
@@ -279,11 +262,11 @@ def open_data(settings: Settings, nodes: int | None = None) -> tuple[ClusterReco
 
     Raises `DirectoryUnusable`, `NewerFormat`, `InvalidSettings`, or `SettingsDiffer` if an immutable setting differs.
     """
-    make_directory(settings.data)
-    record = read_record(settings.data) or _create(settings)
+    files.make_directory(settings.data)
+    record = files.read_record(settings.data) or _create(settings)
     if record.is_from_backup and not record.unmigrated and not (settings.data / "token").exists():
         record = record._replace(drill_id=secrets.token_hex(8))
-        write_record(settings.data, record)
+        files.write_record(settings.data, record)
     record = applied(settings, record, 1 if nodes is None else nodes)
     return record, _token(settings.data)
 
@@ -292,7 +275,7 @@ def system_name(settings: Settings) -> str:
     """Return the system's name, which is usually empty. Look in the settings, then in the data, then in TRILOGUE_NAME."""
     if settings.name is not None:
         return settings.name
-    record = read_record(settings.data)
+    record = files.read_record(settings.data)
     return record.name if record is not None else os.environ.get("TRILOGUE_NAME", "")
 
 
@@ -309,7 +292,7 @@ def _create(settings: Settings) -> ClusterRecord:
         partitions=settings.partitions or partitions_for(1, system_calls.usable_cores()),
         copies=copies,
         stores=stores,
-        created=time_of(int(1000 * time.time())),
+        created=files.time_of(int(1000 * time.time())),
         first_stores=stores,
         min_copies=copies,
         spare_sessions=SPARE_SESSIONS_DEFAULT,
@@ -318,7 +301,7 @@ def _create(settings: Settings) -> ClusterRecord:
         encrypts=settings.tls != "",
     )
     applied(settings, record)
-    write_record(settings.data, record)
+    files.write_record(settings.data, record)
     return record
 
 
@@ -329,7 +312,7 @@ def _token(data: Path) -> str:
         token = read_text(path).strip()
     except FileNotFoundError:
         token = secrets.token_hex(32)
-        write_whole(path, token.encode() + b"\n")
+        files.write_whole(path, token.encode() + b"\n")
     except OSError as error:
         raise DirectoryUnusable(f"cannot read {path}: {error.strerror}") from None
     if not token:
@@ -483,17 +466,17 @@ def changes(settings: Settings) -> dict[str, Any]:
 def option_text(name: str, value: Any) -> str:
     """Format a setting as an option of `trilogue up`."""
     texts: dict[str, Callable[[], str]] = {
-        "keep_s": lambda: f"--keep-for {time_text(value)}",
-        "keep_bytes": lambda: f"--keep-bytes {bytes_text(value)}",
+        "keep_s": lambda: f"--keep-for {quantities.time_text(value)}",
+        "keep_bytes": lambda: f"--keep-bytes {quantities.bytes_text(value)}",
         "keep_rules": lambda: options_text(value),
         "removed_rules": lambda: " ".join(
-            f"--keep {shell_word(NONE if one == EVERY_RULE else f'{one}={NONE}')}" for one in value
+            f"--keep {terminal.shell_word(NONE if one == EVERY_RULE else f'{one}={NONE}')}" for one in value
         ),
-        "tls": lambda: f"--tls {shell_word(value or OFF)}",
+        "tls": lambda: f"--tls {terminal.shell_word(value or OFF)}",
         "mutual": lambda: "--mutual" if value else "--no-mutual",
         "cpus": lambda: f"--cpus {value:g}",
-        "memory": lambda: f"--memory {bytes_text(value)}",
-        "on": lambda: " ".join(f"--on {shell_word(one)}" for one in value or [ANY]),
+        "memory": lambda: f"--memory {quantities.bytes_text(value)}",
+        "on": lambda: " ".join(f"--on {terminal.shell_word(one)}" for one in value or [ANY]),
     }
     return texts[name]() if name in texts else f"--{name.replace('_', '-')} {value}"
 

@@ -30,7 +30,6 @@ from trilogue.actors.protocol.register.votes import FOUNDERS
 from trilogue.actors.protocol.replication.partition_record import births_of, register_keys
 from trilogue.actors.runtime.process import aligned_delay_s, spawn
 from trilogue.cluster.control import assignment
-from trilogue.cluster.control.assignment import ActorDisconnectedEvent
 from trilogue.cluster.control.register_keeper import RegisterKeeper
 from trilogue.cluster.control.state import Leadership, NoResponseYet, RunFileUpdater, SupervisorState, WatchedActor
 from trilogue.cluster.ray_support.runtime_envs import RUNTIME_ENV
@@ -321,7 +320,7 @@ class ActorWatcher:
     async def _connect(self, name: str, address: str, lost: asyncio.Future[str]) -> Connection:
         def on_closed(_: Connection, reason: str) -> None:
             if name in self.state.all_sessions:
-                self.coordinator.handle(ActorDisconnectedEvent(name, self.state.now_ms()))
+                self.coordinator.handle(assignment.ActorDisconnectedEvent(name, self.state.now_ms()))
             if not lost.done():
                 lost.set_result(reason)
 

@@ -18,13 +18,10 @@ from trilogue.actors.protocol.errors import DataError, Unavailable
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.runtime.process import end_process
 from trilogue.client.connection.ray_calls import call_ray
-from trilogue.cluster import autoscaling, files, machines
-from trilogue.cluster.autoscaling import scaling_of
-from trilogue.cluster.config import placement
-from trilogue.cluster.config.addresses import choose_ports
+from trilogue.cluster import autoscaling, directory_owners, files, machines
+from trilogue.cluster.config import addresses, placement
 from trilogue.cluster.config.placement import RayNode, fitting
 from trilogue.cluster.control.state import session_config, store_config
-from trilogue.cluster.directory_owners import other_system_in, unless_taken
 from trilogue.cluster.files import STANDBY, SUPERVISOR, ClusterRecord, Desired, Places, session_names, store_names
 from trilogue.cluster.machines import System, living_nodes, on_each
 from trilogue.cluster.ray_support.former_ray import HAS_MOVED
@@ -55,7 +52,7 @@ def create_actor(cls: type, arguments: Sequence[Any], node: str, *, soft: bool =
 
 
 def _marked(nodes: list[RayNode]) -> list[RayNode]:
-    return autoscaling.marked(nodes, scaling_of(nodes))
+    return autoscaling.marked(nodes, autoscaling.scaling_of(nodes))
 
 
 class RayDeployment:
@@ -82,7 +79,7 @@ class RayDeployment:
         autoscaler may release, unless they match `--on`.
         """
         record, living = self._desired.record, living_nodes()
-        scaling = scaling_of(living)
+        scaling = autoscaling.scaling_of(living)
         living = autoscaling.marked(living, scaling)
         self._releasable = autoscaling.releasable_machines(living) if scaling.releases else None
         homes = {*self._hosts.values()}
@@ -118,7 +115,7 @@ class RayDeployment:
         if name in (SUPERVISOR, STANDBY):
             # There may be no other Supervisor to recreate this one. So use soft affinity, which lets Ray restart it on any
             # node, if possible on a lasting one.
-            options |= autoscaling.supervisor_options(self.moved(record), nodes, scaling_of(nodes))
+            options |= autoscaling.supervisor_options(self.moved(record), nodes, autoscaling.scaling_of(nodes))
             return create_actor(supervisor, (self._desired, self._here, name), node, soft=True, **options)
         # Use hard affinity, because Ray may ignore soft affinity and put several actors on one node. If the actor's node is
         # lost, Ray reports the actor as dead, and the Supervisor recreates it on a live node.
@@ -181,7 +178,7 @@ class RayDeployment:
             placement.check_on(record, hosts, nodes)
         known = self._desired.places.ports
         new = [name for name in files.actor_names(record) if name not in known]
-        places = Places(hosts, known | choose_ports(new, self._desired.host, 0, {}))
+        places = Places(hosts, known | addresses.choose_ports(new, self._desired.host, 0, {}))
         record = record._replace(places=places, changes=record.changes + 1)
         homes = [node for node in nodes if node.host in hosts.values()]
         joining = [node for node in homes if node.host not in self._hosts.values()]
@@ -209,7 +206,7 @@ class RayDeployment:
         """Raise `Unavailable` or `WrongCluster`, unless each of these nodes says that no other system has its directory."""
         if not nodes:
             return
-        tasks = NodeTasks(nodes, other_system_in, (self._desired.data, self._desired.record.cluster))
+        tasks = NodeTasks(nodes, directory_owners.other_system_in, (self._desired.data, self._desired.record.cluster))
         tasks.collect(DEFAULT_LIMITS.machine_answer_ms / 1000)
         if refused := [node for node in nodes if tasks.results.get(node) != ""]:
             self._refused = {node.host for node in refused}
@@ -220,7 +217,7 @@ class RayDeployment:
     def _write(self, nodes: list[RayNode], task: Callable[..., None], *arguments: object) -> None:
         """Run a task that writes into the data directory, except on machines where that belongs to another system."""
         data, cluster = self._desired.data, self._desired.record.cluster
-        for host, other in on_each(nodes, unless_taken, data, cluster, task, *arguments).items():
+        for host, other in on_each(nodes, directory_owners.unless_taken, data, cluster, task, *arguments).items():
             if other:
                 logger.warning("%s", files.taken_error(f"{data} on {host}", other))
 

@@ -30,17 +30,9 @@ from trilogue.actors.net.connection import Refused
 from trilogue.actors.net.tokens import Trust
 from trilogue.actors.protocol.errors import TrilogueError, Unavailable, UsageError
 from trilogue.actors.protocol.limits import STORES_MAX, Limits
-from trilogue.actors.runtime.clocks import wall_us
-from trilogue.actors.runtime.process import aligned_delay_s, spawn
-from trilogue.cluster.config.placement import (
-    NO_ZONES,
-    across_zones,
-    drained,
-    misplaced_supervisor,
-    session_actor_to_rebalance,
-    undrained,
-    writers_to_move,
-)
+from trilogue.actors.runtime import clocks, process
+from trilogue.cluster.config import placement
+from trilogue.cluster.config.placement import misplaced_supervisor, writers_to_move
 from trilogue.cluster.config.settings import LOOPBACK, stores_for
 from trilogue.cluster.control.balance import WriterPace
 from trilogue.cluster.control.coordinator import ActorWatcher
@@ -57,7 +49,7 @@ class Growth:
         self._down_since_ms: dict[str, int] = {}  # absent machine with stores -> when its absence was first noticed
 
     def update(
-        self, record: ClusterRecord, machines: Collection[str], now_ms: int, zones: Mapping[str, str] = NO_ZONES
+        self, record: ClusterRecord, machines: Collection[str], now_ms: int, zones: Mapping[str, str] = placement.NO_ZONES
     ) -> ClusterRecord:
         """Return the updated record. `machines` are the machines that can currently host stores."""
         assert record.places is not None
@@ -78,7 +70,7 @@ class Growth:
                 gone.add(name)
                 successors += successor
         chosen = [*sorted(stores.keys() - gone), *successors]
-        candidates = across_zones([name for name in joined if name not in chosen], zones, chosen)
+        candidates = placement.across_zones([name for name in joined if name not in chosen], zones, chosen)
         chosen += candidates[: max(0, record.copies + 1 - len(chosen))]
         each = math.ceil(stores_for(record.copies, len(chosen)) / len(chosen)) if chosen else 0
         new = [name for name in chosen if name in machines for _ in range(each - stores[name])]
@@ -110,7 +102,7 @@ class Reconfigurer:
             if must_load and await self._load_newest():
                 state.is_current.set()
                 coordinator.publish()
-            await asyncio.sleep(aligned_delay_s(state.limits.machines_look_ms / 1000))
+            await asyncio.sleep(process.aligned_delay_s(state.limits.machines_look_ms / 1000))
             if self._leadership.leads and state.is_current.is_set():
                 await self._end_adding_copies()
                 # A system on loopback cannot use other machines: stores there could not reach its actors.
@@ -120,7 +112,7 @@ class Reconfigurer:
                     coordinator.publish()
                 if state.addresses != sent_addresses:
                     sent_addresses = state.addresses
-                    spawn(coordinator.query_stores(), "queries to the stores")
+                    process.spawn(coordinator.query_stores(), "queries to the stores")
                 for name in (*await self._evacuated_stores(), *self._crowded_session_actor(), *self._misplaced_supervisor()):
                     await asyncio.to_thread(state.deployment.end, name)
 
@@ -161,13 +153,13 @@ class Reconfigurer:
         state = self._state
         if empty:
             return await self.change_newest(
-                lambda record: drained(record, machine, state.machines_of(state.stores), state.leaving)
+                lambda record: placement.drained(record, machine, state.machines_of(state.stores), state.leaving)
             )
-        return await self.change_newest(lambda record: undrained(record, machine))
+        return await self.change_newest(lambda record: placement.undrained(record, machine))
 
     async def note_backup(self, age_ms: int) -> None:
         """Record that a complete backup has the state of `age_ms` ago. Raises the same errors as `change`."""
-        at_ms = max(1, wall_us() // 1000 - age_ms)
+        at_ms = max(1, clocks.wall_us() // 1000 - age_ms)
         await self.change_newest(lambda record: record._replace(backed_up_ms=at_ms))
 
     async def note_setback(self, is_move: bool) -> None:
@@ -255,7 +247,7 @@ class Reconfigurer:
         if not is_served or not is_known or not all(map(state.connection_to, (*state.sessions, *homes))):
             return []
         spares = assignment.spares()
-        if not (chosen := session_actor_to_rebalance(state.machines_of(state.sessions), {*homes.values()}, spares)):
+        if not (chosen := placement.session_actor_to_rebalance(state.machines_of(state.sessions), {*homes.values()}, spares)):
             self._writer_pace.reset()
         return [name for name in chosen if name in spares or self._writer_pace.allow_stop(self.writers_left, state.now_ms())]
 

@@ -24,25 +24,13 @@ from trilogue.actors.protocol.errors import NewerFormat, TrilogueError, Unavaila
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.runtime.process import aligned_delay_s
 from trilogue.client.connection.ray_calls import is_head_silent
+from trilogue.cluster import files
 from trilogue.cluster.config.placement import own_directory
 from trilogue.cluster.config.settings import LOOPBACK
-from trilogue.cluster.files import (
-    SUPERVISOR,
-    ClusterRecord,
-    Desired,
-    actor_names,
-    fields_of,
-    find_run_file,
-    read_run_file,
-    session_name,
-    session_names,
-    store_names,
-    supervisor_names,
-)
 from trilogue.cluster.status_types import RunFacts
 
 
-def store_config(desired: Desired, name: str) -> StoreConfig:
+def store_config(desired: files.Desired, name: str) -> StoreConfig:
     server = desired.record.server_of(name)
     return StoreConfig(
         directory=own_directory(desired.record, name, Path(desired.data)),
@@ -53,8 +41,8 @@ def store_config(desired: Desired, name: str) -> StoreConfig:
     )
 
 
-def session_config(desired: Desired, name: str) -> SessionConfig:
-    record, stores = desired.record, store_names(desired.record)
+def session_config(desired: files.Desired, name: str) -> SessionConfig:
+    record, stores = desired.record, files.store_names(desired.record)
     return SessionConfig(
         stores=stores,
         copies=record.copies,
@@ -68,7 +56,7 @@ def session_config(desired: Desired, name: str) -> SessionConfig:
     )
 
 
-def _shared_config(desired: Desired, name: str) -> dict[str, Any]:
+def _shared_config(desired: files.Desired, name: str) -> dict[str, Any]:
     record = desired.record
     return {
         "name": name,
@@ -100,10 +88,10 @@ class Deployment(Protocol):
 
     def create(self, name: str, others: Sequence[str], *, is_needed: bool) -> Any: ...
     def end(self, name: str) -> None: ...
-    def change(self, record: ClusterRecord, token: str = "") -> Desired: ...
-    def newest(self) -> Desired: ...
-    def adopt(self, record: ClusterRecord) -> Desired: ...
-    def moved(self, record: ClusterRecord) -> ClusterRecord: ...
+    def change(self, record: files.ClusterRecord, token: str = "") -> files.Desired: ...
+    def newest(self) -> files.Desired: ...
+    def adopt(self, record: files.ClusterRecord) -> files.Desired: ...
+    def moved(self, record: files.ClusterRecord) -> files.ClusterRecord: ...
     def machines(self) -> dict[str, bool]: ...
     def zones(self) -> dict[str, str]: ...
     def releasable(self) -> dict[str, str] | None: ...
@@ -127,7 +115,7 @@ class WatchedActor:
 class SupervisorState:
     """What the Supervisor `name` knows about the system. `others` names the other Supervisor, if the system has two."""
 
-    def __init__(self, name: str, desired: Desired, deployment: Deployment, limits: Limits) -> None:
+    def __init__(self, name: str, desired: files.Desired, deployment: Deployment, limits: Limits) -> None:
         self.name = name
         self.desired = desired
         self.deployment = deployment
@@ -147,14 +135,14 @@ class SupervisorState:
         self.set_desired(desired)
         self.watched = {actor: WatchedActor() for actor in (*self.actors, *self.former_sessions)}
 
-    def set_desired(self, desired: Desired) -> None:
+    def set_desired(self, desired: files.Desired) -> None:
         self.desired, self.trust.token = replace(desired, host=self.desired.host), desired.token
         self.layouts = max(self.layouts, desired.record.layouts, key=attrgetter("step"))
         known = [*self.sessions, *self.former_sessions, *(desired.record.places.ports if desired.record.places else ())]
-        self.stores, self.sessions = store_names(desired.record), session_names(desired.record)
-        self.former_sessions = tuple(takewhile({*known}.__contains__, map(session_name, count(len(self.sessions)))))
+        self.stores, self.sessions = files.store_names(desired.record), files.session_names(desired.record)
+        self.former_sessions = tuple(takewhile({*known}.__contains__, map(files.session_name, count(len(self.sessions)))))
         self.all_sessions = (*self.sessions, *self.former_sessions)
-        self.others = tuple(name for name in supervisor_names(desired.record) if name != self.name)
+        self.others = tuple(name for name in files.supervisor_names(desired.record) if name != self.name)
         self.actors = (*self.stores, *self.sessions, *self.others)
 
     def now_ms(self) -> int:
@@ -233,7 +221,7 @@ class Leadership:
 
     @property
     def leads(self) -> bool:
-        is_preferred = self._state.name == SUPERVISOR and self._has_reached_all
+        is_preferred = self._state.name == files.SUPERVISOR and self._has_reached_all
         is_alone = self._state.clock() - self.other_led_s > self._limits.supervisor_silent_ms / 1000
         return (is_preferred or is_alone) and not self.is_shutting_down
 
@@ -254,10 +242,10 @@ class Leadership:
                             await self.send_record(self._state.desired.record)
             await asyncio.sleep(aligned_delay_s(self._limits.supervisor_ping_ms / 1000))
 
-    async def send_record(self, record: ClusterRecord) -> None:
+    async def send_record(self, record: files.ClusterRecord) -> None:
         if (other := self._state.other_supervisor) is not None:
             with contextlib.suppress(Unavailable, Refused):
-                await other.request(wire.Written(fields_of(record)), timeout_ms=self._limits.supervisor_silent_ms)
+                await other.request(wire.Written(files.fields_of(record)), timeout_ms=self._limits.supervisor_silent_ms)
 
     async def forward[Value](self, request: wire.LeaderRequest[Value]) -> Value:
         """Forward a request to the leading Supervisor and return the response. Raises `Unavailable` on failure or refusal."""
@@ -283,7 +271,7 @@ class RunFileUpdater:
         """
         while True:
             with contextlib.suppress(TrilogueError):
-                run = await asyncio.to_thread(find_run_file, Path(self._state.desired.data))
+                run = await asyncio.to_thread(files.find_run_file, Path(self._state.desired.data))
                 if run is not None and run.cluster == self._state.desired.record.cluster:
                     facts = run.facts
                     if (ray := facts["ray"]) is not None:
@@ -311,9 +299,9 @@ class RunFileUpdater:
         desired = self._state.desired
         for path in map(Path, desired.run_files if self._leadership.leads else ()):
             try:
-                run = read_run_file(path)
+                run = files.read_run_file(path)
                 if run is not None and run.is_of(desired.record.cluster, desired.data) and run.actors:
-                    running = {*actor_names(desired.record)} - self._state.retired_stores
+                    running = {*files.actor_names(desired.record)} - self._state.retired_stores
                     actors = {name: address for name, address in (run.actors | self._addresses).items() if name in running}
                     processes = {name: pid for name, pid in (run.processes | self.processes).items() if name in actors}
                     if (actors, processes) != (run.actors, run.processes):

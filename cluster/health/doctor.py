@@ -25,18 +25,10 @@ from trilogue.actors.protocol.errors import TrilogueError, Unavailable, counted
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.runtime.clocks import wall_us
 from trilogue.actors.status import ReaderStatus
+from trilogue.cluster.config import ray_settings
 from trilogue.cluster.config.addresses import is_same_host
 from trilogue.cluster.config.placement import CHOOSE_NODES, crowding_in_words, machine_of
-from trilogue.cluster.config.ray_settings import (
-    CUT_COST,
-    GUARD_REPORT_AGE_S_MAX,
-    NODE_MARK,
-    PEERS_MIN,
-    TABLES,
-    Lack,
-    keeps_tables,
-    lacks_without_head,
-)
+from trilogue.cluster.config.ray_settings import CUT_COST, TABLES, Lack, lacks_without_head
 from trilogue.cluster.config.settings import LOOPBACK
 from trilogue.cluster.health import kinds
 from trilogue.cluster.health.groups import Groups, all_problems, problems_of_group, read_groups
@@ -178,7 +170,7 @@ async def examine_ray(system: LocatedSystem) -> list[str]:
 def of_head_loss(status: RunFacts, machines: Mapping[str, Mapping[str, Any]]) -> Iterator[Finding]:
     """Say whether each protection against the loss of Ray's head is in force. `machines` has `checkup` results. Blocks."""
     nodes = {host: facts["ray_variables"] for host, facts in machines.items() if "ray_variables" in facts}
-    has_remote_head = any(NODE_MARK in variables and TABLES not in variables for variables in nodes.values())
+    has_remote_head = any(ray_settings.NODE_MARK in variables and TABLES not in variables for variables in nodes.values())
     if (ray := status["ray"]) is None or not nodes or (len(machines) < 2 and not has_remote_head):
         return
     head = machine_of(ray["address"])
@@ -191,14 +183,14 @@ def of_head_loss(status: RunFacts, machines: Mapping[str, Mapping[str, Any]]) ->
     if patient := [host for host, variables in nodes.items() if not any(lacks_without_head(variables, is_head=False))]:
         yield _check(kinds.HEAD_UNPROTECTED, ", ".join(patient), "the actors outlive the loss of the head")
     reports = [facts["head_guard"] for facts in machines.values() if "head_guard" in facts]
-    fresh = next((one for one in reports if one and wall_us() / 1e6 - one["at_s"] < GUARD_REPORT_AGE_S_MAX), None)
-    if fresh or keeps_tables(nodes.get(head, {})):
+    fresh = next((one for one in reports if one and wall_us() / 1e6 - one["at_s"] < ray_settings.GUARD_REPORT_AGE_S_MAX), None)
+    if fresh or ray_settings.keeps_tables(nodes.get(head, {})):
         yield _check(kinds.HEAD_UNPROTECTED, head, "the head keeps its tables across a restart")
     if fresh:
         yield from _of_guarded_head(head, fresh["others"])
     elif reports and all(one is None for one in reports):
         yield _check(kinds.HEAD_UNPROTECTED, head, SILENT_HEAD, "see whether `trilogue node` runs there, and what it prints")
-    elif head not in nodes or NODE_MARK in nodes[head]:
+    elif head not in nodes or ray_settings.NODE_MARK in nodes[head]:
         advice = "start each node with `trilogue node` of this release, and see what the head's node prints"
         yield _check(
             kinds.HEAD_UNPROTECTED,
@@ -210,7 +202,7 @@ def of_head_loss(status: RunFacts, machines: Mapping[str, Mapping[str, Any]]) ->
 
 def _of_guarded_head(head: str, others: int) -> Iterator[Finding]:
     yield _check(kinds.HEAD_UNPROTECTED, head, "a head that has lost its tables waits until the former nodes have stopped")
-    if others >= PEERS_MIN:
+    if others >= ray_settings.PEERS_MIN:
         yield _check(kinds.HEAD_UNPROTECTED, head, "the head stops itself while it is cut off")
     else:
         yield _check(

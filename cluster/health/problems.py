@@ -8,27 +8,12 @@ from typing import Final
 
 from trilogue.actors.protocol.errors import counted
 from trilogue.actors.protocol.ids import PARTITIONS_MAX
+from trilogue.cluster import status_types
 from trilogue.cluster.config.placement import machine_of
 from trilogue.cluster.health import kinds
-from trilogue.cluster.health.kinds import (
-    BACKUP_AGE_HOURS_MAX,
-    CLOCK_ERROR_S_MAX,
-    FREE_SHARE_MIN,
-    RETENTION_BEHIND_S_MAX,
-    HealthProblem,
-)
 from trilogue.cluster.running.changes import balance_in_words, copies_in_words, division_in_words, partitions_command
 from trilogue.cluster.running.locate import restart_command
 from trilogue.cluster.running.status import backfilling_replicas, former_actors, leading, session_actors_in, stores_in
-from trilogue.cluster.status_types import (
-    STILL_STARTING,
-    AnyActorStatus,
-    Margin,
-    Margins,
-    RegisterStatus,
-    RunFacts,
-    SystemStatus,
-)
 from trilogue.cluster.terminal import duration, shell_command_line, size
 
 CREDENTIALS_NAMED_MAX: Final = 5
@@ -48,19 +33,19 @@ _CREDENTIALS: Final = {
 }
 
 
-def deadline_problems(found: SystemStatus) -> Iterator[HealthProblem]:
+def deadline_problems(found: status_types.SystemStatus) -> Iterator[kinds.HealthProblem]:
     for name, store in stores_in(found["actors"]).items():
         free_bytes, total_bytes = store["disk_bytes_free"], store["disk_bytes"]
-        if free_bytes is not None and total_bytes and free_bytes < FREE_SHARE_MIN * total_bytes:
+        if free_bytes is not None and total_bytes and free_bytes < kinds.FREE_SHARE_MIN * total_bytes:
             where = f"the Redis memory of {name}" if store["url"] else f"the disk of {name}"
             sentence = f"only {size(free_bytes)} of {size(total_bytes)} are free in {where}"
             yield kinds.DISK_ALMOST_FULL.problem(sentence, subject=name)
-    if (backup := found.get("last_backup")) and backup["age_s"] > 3600 * BACKUP_AGE_HOURS_MAX:
+    if (backup := found.get("last_backup")) and backup["age_s"] > 3600 * kinds.BACKUP_AGE_HOURS_MAX:
         yield kinds.BACKUP_OLD.problem(f"the last backup is {duration(backup['age_s'])} old")
     yield from _of_credentials(found["actors"])
 
 
-def _of_credentials(actors: Mapping[str, AnyActorStatus]) -> Iterator[HealthProblem]:
+def _of_credentials(actors: Mapping[str, status_types.AnyActorStatus]) -> Iterator[kinds.HealthProblem]:
     for what, (kind, subject, remedy) in _CREDENTIALS.items():
         ends_s: dict[str, int] = {}
         for actor in actors.values():
@@ -76,7 +61,7 @@ def utc_minute(unix_s: float) -> str:
     return time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(unix_s))
 
 
-def upgrade_problems(actors: Mapping[str, AnyActorStatus]) -> Iterator[HealthProblem]:
+def upgrade_problems(actors: Mapping[str, status_types.AnyActorStatus]) -> Iterator[kinds.HealthProblem]:
     """Compare the wire versions of all actors and workers with the newest one among the actors."""
     newest = max((one["version"] for one in actors.values()), default=0)
     if old := [name for name, one in actors.items() if one["version"] < newest]:
@@ -97,7 +82,7 @@ SATURATED_CORES: Final = 0.85
 ALL_SERVED: Final = "every partition takes messages, and has all its copies"
 
 
-def system_problems(found: SystemStatus, named: Sequence[object] = ()) -> Iterator[HealthProblem]:
+def system_problems(found: status_types.SystemStatus, named: Sequence[object] = ()) -> Iterator[kinds.HealthProblem]:
     """Yield all problems that the status shows. The options in `named` name the system in a suggested command."""
     actors = found["actors"]
     yield from _of_register(found, named)
@@ -118,25 +103,25 @@ def system_problems(found: SystemStatus, named: Sequence[object] = ()) -> Iterat
     yield from deadline_problems(found)
 
 
-def notes_in_words(found: SystemStatus) -> dict[str, str]:
+def notes_in_words(found: status_types.SystemStatus) -> dict[str, str]:
     """Describe, by topic, what is worth knowing but needs nobody: a system of one copy, and the changes under way."""
     division = "" if found.get("division", {}).get("problem") else division_in_words(found)
     notes = {"copies": copies_in_words(found), "partitions": division, "balance": balance_in_words(found)}
     return {topic: text for topic, text in notes.items() if text}
 
 
-def is_all_served(problems: Sequence[HealthProblem]) -> bool:
+def is_all_served(problems: Sequence[kinds.HealthProblem]) -> bool:
     return not any(one.kind.topic == "system" for one in problems)
 
 
-def _of_register(found: SystemStatus, named: Sequence[object]) -> Iterator[HealthProblem]:
+def _of_register(found: status_types.SystemStatus, named: Sequence[object]) -> Iterator[kinds.HealthProblem]:
     register = found["register"]
     if (register["may_lose"] or 0) < 0:
         sentence = f"the metadata quorum is {voters_in_words(register)}"
         yield kinds.NO_MAJORITY.problem(sentence, _unavailable_in_words(register, found["missing"], named))
 
 
-def _of_partitions(found: SystemStatus) -> Iterator[HealthProblem]:
+def _of_partitions(found: status_types.SystemStatus) -> Iterator[kinds.HealthProblem]:
     for partition in found["partitions"]:
         if partition["state"] != "open":
             number = partition["partition"]
@@ -162,7 +147,7 @@ def _of_partitions(found: SystemStatus) -> Iterator[HealthProblem]:
         yield kinds.DIVISION_FAILED.problem(division_in_words(found), kinds.SEE_LOGS)
 
 
-def _of_stores(found: SystemStatus) -> Iterator[HealthProblem]:
+def _of_stores(found: status_types.SystemStatus) -> Iterator[kinds.HealthProblem]:
     for store in found["stores"]:
         name = store["name"]
         if store["state"] != "open":
@@ -175,7 +160,7 @@ def _of_stores(found: SystemStatus) -> Iterator[HealthProblem]:
             yield kinds.REFILL_DOES_NOT_END.problem(sentence, f"if that does not end, {kinds.SEE_LOGS}")
 
 
-def saturation(found: SystemStatus) -> Iterator[HealthProblem]:
+def saturation(found: status_types.SystemStatus) -> Iterator[kinds.HealthProblem]:
     """Advise more partitions if a SessionActor uses all of its core."""
     writers = session_actors_in(found["actors"]).values()
     busy = sorted(one["partition"] or 0 for one in writers if one["busy_cores"] >= SATURATED_CORES)
@@ -187,10 +172,10 @@ def saturation(found: SystemStatus) -> Iterator[HealthProblem]:
         yield kinds.SATURATED.problem(f"{which} limited by the one core of its SessionActor", remedy)
 
 
-def _overdue_retention(actors: Mapping[str, AnyActorStatus]) -> Iterator[HealthProblem]:
+def _overdue_retention(actors: Mapping[str, status_types.AnyActorStatus]) -> Iterator[kinds.HealthProblem]:
     """Describe each partition whose retention is behind."""
     for one in session_actors_in(actors).values():
-        if (behind_s := one["retention_behind_s"]) > RETENTION_BEHIND_S_MAX:
+        if (behind_s := one["retention_behind_s"]) > kinds.RETENTION_BEHIND_S_MAX:
             why = one["retention_problem"] or "its stores are slow, or accept no writes"
             sentence = (
                 f"partition {one['partition']}: retention is {_span(behind_s)} behind, so expired messages remain ({why})"
@@ -198,7 +183,7 @@ def _overdue_retention(actors: Mapping[str, AnyActorStatus]) -> Iterator[HealthP
             yield kinds.RETENTION_BEHIND.problem(sentence, kinds.SEE_LOGS, one["partition"])
 
 
-def head_problems(found: RunFacts) -> Iterator[HealthProblem]:
+def head_problems(found: status_types.RunFacts) -> Iterator[kinds.HealthProblem]:
     """Yield a problem if Ray's head does not respond."""
     ray = found.get("ray")
     if ray is None or ray.get("answers") is not False:
@@ -216,12 +201,12 @@ def head_problems(found: RunFacts) -> Iterator[HealthProblem]:
     yield kinds.RAY_HEAD_DOWN.problem(sentence, remedy)
 
 
-def unfinished_move(found: SystemStatus) -> Iterator[HealthProblem]:
+def unfinished_move(found: status_types.SystemStatus) -> Iterator[kinds.HealthProblem]:
     if former := former_actors(found):
         yield kinds.MOVE_UNFINISHED.problem(f"the former Ray still runs {', '.join(former)}")
 
 
-def crowded_groups(found: SystemStatus) -> Iterator[HealthProblem]:
+def crowded_groups(found: status_types.SystemStatus) -> Iterator[kinds.HealthProblem]:
     """Warn of each group whose workers are all on one machine, if the system itself could survive the loss of that machine."""
     if len({machine_of(one["address"]) for one in found["stores"]}) < MACHINES_TO_LOSE_ONE:
         return
@@ -236,7 +221,7 @@ def crowded_groups(found: SystemStatus) -> Iterator[HealthProblem]:
             yield kinds.WORKERS_TOGETHER.problem(sentence, remedy, group)
 
 
-def _incomplete_groups(actors: Mapping[str, AnyActorStatus]) -> Iterator[HealthProblem]:
+def _incomplete_groups(actors: Mapping[str, status_types.AnyActorStatus]) -> Iterator[kinds.HealthProblem]:
     """Ray gives a worker up if it cannot start on a new node, for example. One that any writer sees is not missing."""
     vacant: dict[str, int] = {}
     for writer in session_actors_in(actors).values():
@@ -249,7 +234,7 @@ def _incomplete_groups(actors: Mapping[str, AnyActorStatus]) -> Iterator[HealthP
             )
 
 
-def _copies_together(found: SystemStatus) -> Iterator[HealthProblem]:
+def _copies_together(found: status_types.SystemStatus) -> Iterator[kinds.HealthProblem]:
     """The remaining machines take over a lost machine's copies, after which no copy is missing."""
     supervisor = leading(found["actors"])
     if supervisor is None:
@@ -267,7 +252,7 @@ def _copies_together(found: SystemStatus) -> Iterator[HealthProblem]:
         yield kinds.COPIES_TOGETHER.problem(f"{which} several copies on one machine, whose loss would stop acks")
 
 
-def missing_actors(found: SystemStatus) -> Iterator[HealthProblem]:
+def missing_actors(found: status_types.SystemStatus) -> Iterator[kinds.HealthProblem]:
     """Describe which actors do not respond, why, and what to do."""
     missing, supervisor = found["missing"], leading(found["actors"])
     if not missing:
@@ -289,31 +274,31 @@ def missing_actors(found: SystemStatus) -> Iterator[HealthProblem]:
     yield kinds.ACTORS_MISSING.problem(f"not responding: {', '.join(missing)}", remedy)
 
 
-def _silent_gateways(found: SystemStatus) -> Iterator[HealthProblem]:
+def _silent_gateways(found: status_types.SystemStatus) -> Iterator[kinds.HealthProblem]:
     if silent := [one["name"] for one in found["gateways"] if one["state"] == "silent"]:
         sentence = f"{counted(len(silent), 'gateway')} stopped reporting without a clean stop ({', '.join(silent)})"
         yield kinds.GATEWAY_SILENT.problem(sentence, "see its output, and start it again unless another has replaced it")
 
 
-def voters_in_words(register: RegisterStatus) -> str:
+def voters_in_words(register: status_types.RegisterStatus) -> str:
     """Describe the metadata quorum: its voters, and the missing ones."""
     gone, voting = register["gone"], register["answering"]
     absent = [f"{name} ({gone[name]})" if name in gone else name for name in register["stores"] if name not in voting]
     return f"formed by {', '.join(register['stores'])}" + (f"; missing: {', '.join(absent)}" if absent else "")
 
 
-def _unavailable_in_words(register: RegisterStatus, missing: Sequence[str], named: Sequence[object]) -> str:
-    if STILL_STARTING in register["gone"].values():
+def _unavailable_in_words(register: status_types.RegisterStatus, missing: Sequence[str], named: Sequence[object]) -> str:
+    if status_types.STILL_STARTING in register["gone"].values():
         return "UNAVAILABLE until a majority has started"
     unresponsive = {*register["stores"], *(name for name in missing if name.startswith("store-"))} - {*register["answering"]}
     rescue = shell_command_line("rescue", *named, *(word for name in sorted(unresponsive) for word in ("--lost", name)))
     return f"UNAVAILABLE until a majority returns with its data; if the stores are permanently lost: `{rescue}`"
 
 
-def margins_in_words(found: Margins) -> str:
+def margins_in_words(found: status_types.Margins) -> str:
     """Describe in one line how many more stores can be lost."""
 
-    def describe(one: Margin) -> str:
+    def describe(one: status_types.Margin) -> str:
         if one["in_turn"] is None:
             return "already stopped"
         return f"{one['in_turn']} one after another, {one['at_once']} at once" if one["in_turn"] else "none"
@@ -321,15 +306,15 @@ def margins_in_words(found: Margins) -> str:
     return f"before acks stop: {describe(found['acks'])}; before the metadata quorum stops: {describe(found['register'])}"
 
 
-def clock_problems(found: SystemStatus) -> Iterator[HealthProblem]:
+def clock_problems(found: status_types.SystemStatus) -> Iterator[kinds.HealthProblem]:
     """Yield a problem for each clock that is off by more than `CLOCK_ERROR_S_MAX`."""
     for one in found["partitions"]:
-        if (ahead_s := one["clock_ahead_s"] or 0) > CLOCK_ERROR_S_MAX:
+        if (ahead_s := one["clock_ahead_s"] or 0) > kinds.CLOCK_ERROR_S_MAX:
             sentence = f"partition {one['partition']}: new messages get timestamps {_span(ahead_s)} ahead of the stores' clocks"
             remedy = "check the clocks with `trilogue doctor`; message ages are still computed correctly"
             yield kinds.CLOCK.problem(sentence, remedy, one["actor"] or "")
     for store in found["stores"]:
-        if abs(jump_s := store["clock_jump_s"]) > CLOCK_ERROR_S_MAX:
+        if abs(jump_s := store["clock_jump_s"]) > kinds.CLOCK_ERROR_S_MAX:
             jump = f"{'ahead' if jump_s > 0 else 'back'} by {_span(abs(jump_s))}"
             remedy = "check that the new time is correct, because it is accepted after ten minutes"
             yield kinds.CLOCK.problem(f"{store['name']}: its machine's clock has jumped {jump}", remedy, store["name"])
@@ -339,7 +324,7 @@ def _span(seconds: float) -> str:
     return str(datetime.timedelta(seconds=round(seconds)))
 
 
-def low_priority(actors: Mapping[str, AnyActorStatus]) -> Iterator[HealthProblem]:
+def low_priority(actors: Mapping[str, status_types.AnyActorStatus]) -> Iterator[kinds.HealthProblem]:
     """Yield a problem if stores or SessionActors run with a positive `nice` value."""
     niceness = max((one["niceness"] for one in actors.values() if one["role"] != "supervisor"), default=0)
     if niceness > 0:

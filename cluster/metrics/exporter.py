@@ -14,17 +14,8 @@ from trilogue.actors.protocol.errors import TrilogueError
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.cluster.health.doctor import SET_UP_EVERY_S, Look, Watch
 from trilogue.cluster.health.kinds import SILENT, Label
-from trilogue.cluster.metrics.definitions import (
-    PARKED_COUNTED_MAX,
-    PREFIX,
-    PROBLEMS,
-    MetricSample,
-    samples_of,
-    samples_of_group,
-    samples_of_problems,
-    samples_of_readers,
-    system_labels,
-)
+from trilogue.cluster.metrics import definitions
+from trilogue.cluster.metrics.definitions import PARKED_COUNTED_MAX, MetricSample, samples_of_readers
 from trilogue.cluster.running.locate import LocatedSystem
 
 _NO_SUBJECT: Final = dict.fromkeys(filter(None, get_args(Label)), "")
@@ -36,8 +27,8 @@ def _watch(system: LocatedSystem, set_up_in_s: float) -> Watch:
 
 
 def _of_whole_system(labels: dict[str, str], look: Look) -> list[MetricSample]:
-    of_groups = [sample for one in look.groups for sample in samples_of_group(labels, one)]
-    return [*of_groups, *samples_of_readers(labels, look.readers), *samples_of_problems(labels, look.problems)]
+    of_groups = [sample for one in look.groups for sample in definitions.samples_of_group(labels, one)]
+    return [*of_groups, *samples_of_readers(labels, look.readers), *definitions.samples_of_problems(labels, look.problems)]
 
 
 class LeaderSampler:
@@ -54,9 +45,9 @@ class LeaderSampler:
     def sample(self, *, leads: bool) -> list[MetricSample]:
         """Return the current samples, and zeros for the problems that have ended. Blocks. Raises `Unavailable`."""
         found = _of_whole_system(self._labels, asyncio.run(self._watch.look())) if leads else []
-        found = [one._replace(labels=_NO_SUBJECT | one.labels) if one.metric is PROBLEMS else one for one in found]
-        current = [one.labels for one in found if one.metric is PROBLEMS]
-        ended = [one for one in self._last if not leads or (one.metric is PROBLEMS and one.labels not in current)]
+        found = [one._replace(labels=_NO_SUBJECT | one.labels) if one.metric is definitions.PROBLEMS else one for one in found]
+        current = [one.labels for one in found if one.metric is definitions.PROBLEMS]
+        ended = [one for one in self._last if not leads or (one.metric is definitions.PROBLEMS and one.labels not in current)]
         self._last = found
         return [*found, *(one._replace(value=0.0) for one in ended)]
 
@@ -88,23 +79,23 @@ class SystemCollector(Collector):
                 try:
                     self._samples = self._sample()
                 except TrilogueError as error:  # The system is down, or the token has expired.
-                    self._samples = [*samples_of_problems(self._labels, [SILENT.problem(str(error))])]
+                    self._samples = [*definitions.samples_of_problems(self._labels, [SILENT.problem(str(error))])]
                 self._samples_s = monotonic()
             samples = self._samples
         families: dict[str, prometheus_client.Metric] = {}
         for metric, name, labels, value in samples:
             if metric.name not in families:
-                family = PREFIX + metric.name.removesuffix("_total")
+                family = definitions.PREFIX + metric.name.removesuffix("_total")
                 families[metric.name] = prometheus_client.Metric(family, metric.help, metric.kind)
             families[metric.name].add_sample(name, labels, value)
         return families.values()
 
     @property
     def _labels(self) -> dict[str, str]:
-        return system_labels(self._watch.poller.name, self._watch.poller.cluster)
+        return definitions.system_labels(self._watch.poller.name, self._watch.poller.cluster)
 
     def _sample(self) -> list[MetricSample]:
         look = asyncio.run(self._watch.look())
         labels = self._labels
-        of_actors = [sample for one in look.status["actors"].values() for sample in samples_of(labels, one)]
+        of_actors = [sample for one in look.status["actors"].values() for sample in definitions.samples_of(labels, one)]
         return of_actors + _of_whole_system(labels, look)

@@ -30,23 +30,10 @@ from trilogue.client.connection.discovery import SUPERVISORS
 from trilogue.cluster.autoscaling import avoidances, matches_any, preferences, scaling_of
 from trilogue.cluster.files import ClusterRecord
 from trilogue.cluster.machines import draining_nodes, free_resources, living_nodes
-from trilogue.cluster.on_ray.shipping import pack
+from trilogue.cluster.on_ray import shipping, workers
 from trilogue.cluster.on_ray.startup import call_actor
 from trilogue.cluster.on_ray.worker_homes import WorkerHome
-from trilogue.cluster.on_ray.workers import (
-    Blueprint,
-    Resources,
-    WorkerActor,
-    WorkerOrigin,
-    actors_of,
-    count_fitting,
-    in_words,
-    start_error,
-    stop_all,
-    wanted_by,
-    wire_version,
-    with_released,
-)
+from trilogue.cluster.on_ray.workers import Blueprint, Resources, WorkerActor, WorkerOrigin, wanted_by
 from trilogue.cluster.ray_support.node_tasks import QUIET_S, NodeTasks, setup_s, wait_until_installed
 from trilogue.cluster.running.locate import wait_for
 from trilogue.durable.handlers.group import Group
@@ -68,7 +55,7 @@ def deploy(group: Group, count: int, options: dict[str, Any], home: WorkerHome) 
         raise UsageError(f"{', '.join(sorted(fixed))}: trilogue sets this option itself, so leave it out")
     if home.only_on:
         options = {**options, "resources": {f"node:{home.only_on}": 0.001, **(options.get("resources") or {})}}
-    blueprint = Blueprint(group.name, home.namespace, pack(group), options, home.system)
+    blueprint = Blueprint(group.name, home.namespace, shipping.pack(group), options, home.system)
     try:
         return _Deploy(blueprint, count).run()
     except LaunchError:
@@ -81,7 +68,7 @@ def deploy(group: Group, count: int, options: dict[str, Any], home: WorkerHome) 
 
 def _outdated_nodes() -> set[str]:
     """Return the ids of the nodes that answer in time, and have a lower wire version than this program."""
-    tasks = NodeTasks(living_nodes(), wire_version())
+    tasks = NodeTasks(living_nodes(), workers.wire_version())
     with contextlib.suppress(LaunchError):  # A node may have no trilogue at all.
         tasks.collect(DEFAULT_LIMITS.machine_answer_ms / 1000)
     return {node.node_id for node, version in tasks.results.items() if version < VERSION}
@@ -107,7 +94,7 @@ class _Deploy:
         self._blueprint, self._count = blueprint, count
         self._outdated = outdated
         self._wanted = wanted_by(blueprint.options)
-        self._old = actors_of(blueprint.namespace, blueprint.group)
+        self._old = workers.actors_of(blueprint.namespace, blueprint.group)
         self._displaced: list[WorkerOrigin | None] = []  # The old workers that were stopped for the worker that is starting.
         self._is_tried = False
         listed: Any = ray.nodes
@@ -125,13 +112,13 @@ class _Deploy:
     def _with_selectors(self, blueprint: Blueprint) -> Blueprint:
         """Decide on the selectors. Only a worker that reserves resources may need a new node."""
         wanted, lasting = wanted_by(blueprint.options), [has for node, has in self._totals.items() if node in self._lasting]
-        if _is_placed_by_user(blueprint.options) or not count_fitting(wanted, lasting):
+        if _is_placed_by_user(blueprint.options) or not workers.count_fitting(wanted, lasting):
             return blueprint
         return blueprint._replace(preferred=self._preferred, avoided=self._avoided if wanted else None)
 
     def _count_only_lasting_nodes_if_enough(self) -> None:
         self._only_on = self._lasting
-        if count_fitting(self._wanted, self._free_without([one.origin() for one in self._old])) < self._count:
+        if workers.count_fitting(self._wanted, self._free_without([one.origin() for one in self._old])) < self._count:
             self._only_on = None
 
     def _counted(self, nodes: Mapping[str, Resources]) -> dict[str, Resources]:
@@ -141,7 +128,7 @@ class _Deploy:
         blueprint = self._with_selectors(self._blueprint)
         if blueprint.preferred:
             self._count_only_lasting_nodes_if_enough()
-        if (most := count_fitting(self._wanted, self._totals.values())) < self._count and not self._may_grow:
+        if (most := workers.count_fitting(self._wanted, self._totals.values())) < self._count and not self._may_grow:
             nodes, remedy = ("upgraded nodes", "upgrade more") if self._outdated else ("nodes", "add nodes")
             raise LaunchError(f"{self._demand()}, and the {nodes} of this Ray can hold {most}: ask for less, or {remedy}")
         started: list[WorkerActor] = []
@@ -154,18 +141,18 @@ class _Deploy:
                 started[-1].until_ready()
                 if self._displaced or self._old:
                     replacing = len(started)
-                    stop_all([] if self._displaced else [self._old.pop(0)])
+                    workers.stop_all([] if self._displaced else [self._old.pop(0)])
                     self._displaced = []
         except BaseException as error:
             for one in started[replacing:]:
                 one.kill()
             self._restore(error)
             raise
-        stop_all(self._old)
+        workers.stop_all(self._old)
         return started
 
     def _demand(self) -> str:
-        return f"{self._blueprint.group} needs {counted(self._count, 'worker')} with {in_words(self._wanted)} each"
+        return f"{self._blueprint.group} needs {counted(self._count, 'worker')} with {workers.in_words(self._wanted)} each"
 
     def _free(self) -> Mapping[str, Resources]:
         if (free := free_resources()) is None:
@@ -175,17 +162,17 @@ class _Deploy:
         return {node: has for node, has in self._counted(free).items() if node not in draining}
 
     def _has_room(self) -> bool:
-        return count_fitting(self._wanted, self._free().values()) > 0
+        return workers.count_fitting(self._wanted, self._free().values()) > 0
 
     def _make_room(self, missing: int) -> bool:
         """Stop old workers until the next new one fits, if all `missing` ones then do. Return whether it fits."""
         while not self._has_room():
             origins = [one.origin() for one in self._old]
-            if not origins or count_fitting(self._wanted, self._free_without(origins)) < missing:
+            if not origins or workers.count_fitting(self._wanted, self._free_without(origins)) < missing:
                 return False
             self._try_code()
             self._displaced.append(origins[0])
-            stop_all([self._old.pop(0)])
+            workers.stop_all([self._old.pop(0)])
             wait_for(self._has_room, RELEASE_MS)
         return True
 
@@ -194,7 +181,7 @@ class _Deploy:
         known = [one for one in origins if one is not None]
         if len(known) < len(origins) or "" in (free := self._free()):
             return [*self._counted(self._totals).values()]
-        return with_released(free, [(one.node, wanted_by(one.blueprint.options)) for one in known])
+        return workers.with_released(free, [(one.node, wanted_by(one.blueprint.options)) for one in known])
 
     def _try_code(self) -> None:
         """Load the code on a node that could run the workers. Raises `LaunchError`."""
@@ -209,7 +196,7 @@ class _Deploy:
             cloudpickle.loads(code).prepare()
 
         blueprint = self._blueprint
-        node = next(node for node, has in self._counted(self._totals).items() if count_fitting(self._wanted, [has]))
+        node = next(node for node, has in self._counted(self._totals).items() if workers.count_fitting(self._wanted, [has]))
         wait_until_installed([one for one in living_nodes() if one.node_id == node], blueprint.options.get("runtime_env"))
         task: Any = ray.remote(num_cpus=0, max_retries=0, max_calls=1)(load)
         task = task.options(
@@ -219,7 +206,7 @@ class _Deploy:
         try:
             ray.get(task.remote(blueprint.code), timeout=PLACEMENT_S_MAX)
         except ray.exceptions.RayError as error:
-            raise start_error(blueprint.group, error) from error
+            raise workers.start_error(blueprint.group, error) from error
 
     def _wait_until_placed(self, worker: WorkerActor, has_room: bool) -> None:
         limit_s = PLACEMENT_S_MAX if has_room or self._may_grow else BUSY_S_MAX
@@ -241,7 +228,7 @@ class _Deploy:
 
     def _may_hold(self, node: str) -> bool:
         """While no node has room, Ray may name any node. A node that has joined during the deploy may be meant for it."""
-        return node not in self._totals or count_fitting(self._wanted, [self._totals[node]]) > 0
+        return node not in self._totals or workers.count_fitting(self._wanted, [self._totals[node]]) > 0
 
     def _restore(self, error: BaseException) -> None:
         """Start the workers again that were stopped in vain, and add the outcome to `error`."""

@@ -36,13 +36,7 @@ from trilogue.client.connection.discovery import RAY_NAMESPACE
 from trilogue.cluster.config.addresses import free_port, is_own_name, network_address
 from trilogue.cluster.config.ray_settings import ACTORS_ENVIRONMENT
 from trilogue.cluster.files import PROGRAM, RayRun, make_directory, write_whole
-from trilogue.cluster.on_ray.ray_start import (
-    VERSION_MISMATCH,
-    mismatch_in_words,
-    with_chosen_agent_ports,
-    with_own_switches,
-    without_unused_processes,
-)
+from trilogue.cluster.on_ray import ray_start
 from trilogue.cluster.ray_support.ray_auth import check_token, enable_token, read_settings_again
 from trilogue.cluster.running.local_nodes import prepare_for_node
 from trilogue.cluster.running.locate import wait_for
@@ -228,7 +222,7 @@ def start_private() -> RayRun:
         import ray
 
         try:
-            with without_unused_processes(), with_chosen_agent_ports(), with_own_switches():
+            with ray_start.without_unused_processes(), ray_start.with_chosen_agent_ports(), ray_start.with_own_switches():
                 context: Any = ray.init(include_dashboard=False, **options)
             if needs_token:
                 check_token()
@@ -296,7 +290,7 @@ def join(address: str, environment: dict[str, str] | None = None) -> None:
     import ray
 
     try:
-        with keep_sigterm_handler(), with_own_switches() if environment else contextlib.nullcontext():
+        with keep_sigterm_handler(), ray_start.with_own_switches() if environment else contextlib.nullcontext():
             ray.init(address=address, configure_logging=False, **options)
     except Exception as error:
         raise LaunchError(f"cannot join Ray at {address}: {one_line(error)}") from None
@@ -379,8 +373,8 @@ def check_ray_accepts_token(address: str, timeout_ms: int = DEFAULT_LIMITS.ray_w
                     f"the Ray at {address} requires a token: set RAY_AUTH_MODE=token, and RAY_AUTH_TOKEN_PATH to the file "
                     "with its token"
                 )
-            if f"RuntimeError: {VERSION_MISMATCH}" in line:
-                raise LaunchError(f"cannot join Ray at {address}: {mismatch_in_words(process.stdout.read())}")
+            if f"RuntimeError: {ray_start.VERSION_MISMATCH}" in line:
+                raise LaunchError(f"cannot join Ray at {address}: {ray_start.mismatch_in_words(process.stdout.read())}")
             last = line.strip() or last
         if process.wait() == -signal.SIGKILL:
             raise LaunchError(

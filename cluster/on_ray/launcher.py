@@ -22,16 +22,7 @@ from trilogue.actors.protocol.plain_numbers import plain_number
 from trilogue.actors.runtime.green_threads import require_real_threads
 from trilogue.actors.runtime.platforms import check_platform
 from trilogue.client import ownership
-from trilogue.client.connection.discovery import (
-    SUPERVISORS,
-    DiscoveredSystem,
-    OwnSystem,
-    add_own,
-    forget,
-    namespace_of,
-    remember,
-    remove_own,
-)
+from trilogue.client.connection import discovery
 from trilogue.client.connection.programs import ray_job
 from trilogue.cluster import files
 from trilogue.cluster.config.addresses import is_same_address
@@ -51,16 +42,9 @@ from trilogue.cluster.config.settings import (
 )
 from trilogue.cluster.files import LAUNCHER, PROGRAM, Desired, RayRun, RunFile
 from trilogue.cluster.machines import adopt, living_nodes, survey
+from trilogue.cluster.on_ray import startup
 from trilogue.cluster.on_ray.head import AUTO, boot_mark, is_connected, join, keep_logs, start_private
-from trilogue.cluster.on_ray.startup import (
-    call_actor,
-    check_free,
-    end_actors,
-    end_workers,
-    sized_for_cluster,
-    start_lock,
-    start_system,
-)
+from trilogue.cluster.on_ray.startup import call_actor, end_workers, start_system
 from trilogue.cluster.ray_support.node_tasks import setup_s
 from trilogue.cluster.running.changes import add_copies, grow
 from trilogue.cluster.running.locate import LocatedSystem, wait_for
@@ -89,8 +73,8 @@ class Cluster:
         self._ended = False
         self._pid = ownership.pid
         if in_process is None:
-            found = DiscoveredSystem(self.addresses, self.token, "launch()", known.tls)
-            remember(found, desired.record.namespace, known.token_file)
+            found = discovery.DiscoveredSystem(self.addresses, self.token, "launch()", known.tls)
+            discovery.remember(found, desired.record.namespace, known.token_file)
 
     @property
     def address(self) -> str:
@@ -154,11 +138,11 @@ class Cluster:
         if self._in_process is not None:
             self._in_process.close()
             return
-        forget(self._desired.record.namespace)
+        discovery.forget(self._desired.record.namespace)
         import ray
 
         if ray.is_initialized():
-            end_actors(self._desired)
+            startup.end_actors(self._desired)
             if self._owns_ray:
                 ray.shutdown()
         if self._owns_ray:
@@ -320,12 +304,12 @@ def _find_or_start(settings: Settings, ray_address: str | None, timeout_s: float
     if connected and setup_s():
         # Wait for slow nodes without the lock, for which another launch on this machine would not wait as long.
         survey(settings.data, living_nodes())
-    with start_lock(settings.data):
+    with startup.start_lock(settings.data):
         if connected:
             if (found := find_running(settings, data_is_given=data_is_given)) is not None:
                 return found  # Another process started the system while we waited for the lock.
             adopt(settings.data, living_nodes())
-            settings = sized_for_cluster(settings)
+            settings = startup.sized_for_cluster(settings)
         return _start(settings, timeout_s, owns_ray=not connected)
 
 
@@ -333,17 +317,17 @@ def _find_or_start_in_process(settings: Settings, timeout_s: float) -> Cluster:
     from trilogue.cluster.in_process import sized_for_process, start
 
     files.make_directory(settings.data)
-    with start_lock(settings.data), contextlib.ExitStack() as stack:
+    with startup.start_lock(settings.data), contextlib.ExitStack() as stack:
         if (running := _in_this_process.get((ownership.pid, settings.data))) is not None and running._in_process is not None:
             desired = replace(running._desired, record=files.read_record(settings.data) or running._desired.record)
             _check_settings(settings, desired)
             return Cluster(desired, running._known, created=False, owns_ray=False, in_process=running._in_process)
         settings = sized_for_process(settings)
-        check_free(settings)
+        startup.check_free(settings)
         desired, known = start(settings, RayRun("", boot=boot_mark(), pids={PROGRAM: os.getpid()}), timeout_s, stack)
         stack.callback(end_workers, known)
-        add_own(own := OwnSystem(known.addresses, desired.token, known.token_file, known.tls), ray_job())
-        stack.callback(remove_own, own)
+        discovery.add_own(own := discovery.OwnSystem(known.addresses, desired.token, known.token_file, known.tls), ray_job())
+        stack.callback(discovery.remove_own, own)
         stack.callback(_in_this_process.pop, (ownership.pid, settings.data))
         cluster = Cluster(desired, known, created=True, owns_ray=False, in_process=stack.pop_all())
         _in_this_process[ownership.pid, settings.data] = cluster
@@ -353,12 +337,12 @@ def _find_or_start_in_process(settings: Settings, timeout_s: float) -> Cluster:
 
 def start_isolated(settings: Settings, timeout_s: float) -> Cluster:
     """Start a system from existing data on a private Ray, ignoring `RAY_ADDRESS`. Raises the same errors as `launch`."""
-    with start_lock(settings.data):
+    with startup.start_lock(settings.data):
         return _start(settings, timeout_s, owns_ray=True)
 
 
 def _start(settings: Settings, timeout_s: float, *, owns_ray: bool) -> Cluster:
-    check_free(settings)
+    startup.check_free(settings)
     ray_run = start_private() if owns_ray else RayRun("", boot=boot_mark(), pids={LAUNCHER: os.getpid()})
     try:
         desired, known = start_system(settings, ray_run, "launch", timeout_s=timeout_s)
@@ -382,7 +366,7 @@ def find_desired(settings: Settings, *, data_is_given: bool) -> tuple[Desired, d
     """
     import ray
 
-    namespace = namespace_of(system_name(settings))
+    namespace = discovery.namespace_of(system_name(settings))
 
     def query_supervisors() -> list[Any]:
         """Call a Supervisor's `desired` and `where`, and return the results.
@@ -390,7 +374,7 @@ def find_desired(settings: Settings, *, data_is_given: bool) -> tuple[Desired, d
         Return [None] if no Supervisor exists, and [] if no Supervisor responds yet.
         """
         actors = []
-        for name in SUPERVISORS:
+        for name in discovery.SUPERVISORS:
             with contextlib.suppress(ValueError):
                 actors.append(ray.get_actor(name, namespace=namespace))
         for actor in actors:

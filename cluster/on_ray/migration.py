@@ -16,8 +16,7 @@ from trilogue.actors.migrations.journal_copy import StoreLocation
 from trilogue.actors.migrations.store import lock_out_old_release, migrate_stores
 from trilogue.actors.protocol.errors import DirectoryInUse, LaunchError
 from trilogue.actors.release import RELEASE
-from trilogue.cluster.config.placement import own_directory
-from trilogue.cluster.config.settings import redis_credentials
+from trilogue.cluster.config import placement, settings
 from trilogue.cluster.files import ClusterRecord, read_record, store_names, write_record
 from trilogue.cluster.machines import living_nodes, on_each
 from trilogue.cluster.terminal import shell_command_line, write_lines
@@ -53,7 +52,7 @@ def check_stopped(record: ClusterRecord, data: Path) -> None:
     """Raise `DirectoryInUse` if an earlier release is running one of the stores on this machine."""
     for name, old_directory in zip(store_names(record), record.unmigrated, strict=False):
         try:
-            with lock_out_old_release(Path(old_directory or own_directory(record, name, data))):
+            with lock_out_old_release(Path(old_directory or placement.own_directory(record, name, data))):
                 pass
         except DirectoryInUse as error:
             down = shell_command_line("down", "--data", data)
@@ -63,9 +62,9 @@ def check_stopped(record: ClusterRecord, data: Path) -> None:
 def _locations(record: ClusterRecord, data: Path) -> list[StoreLocation]:
     stores = []
     for name, old_directory in zip(store_names(record), record.unmigrated, strict=False):
-        directory, url = Path(own_directory(record, name, data)), record.server_of(name)
+        directory, url = Path(placement.own_directory(record, name, data)), record.server_of(name)
         system = record.cluster, record.log_id, record.partitions
-        credentials = redis_credentials() if url else NOBODY
+        credentials = settings.redis_credentials() if url else NOBODY
         stores.append(StoreLocation(name, directory, Path(old_directory or directory), *system, url, credentials))
     return stores
 

@@ -22,10 +22,7 @@ from trilogue.cluster.config.placement import RayNode, fitting, machine_of
 from trilogue.cluster.config.settings import ANY_HOST, Settings, settings_of
 from trilogue.cluster.files import SUPERVISOR, ClusterRecord, Desired, RayRun, RunFile
 from trilogue.cluster.machines import System, living_nodes, on_all, on_each
-from trilogue.cluster.on_ray import former_processes
-from trilogue.cluster.on_ray.former_processes import ActorProcess
-from trilogue.cluster.on_ray.launcher import find_desired
-from trilogue.cluster.on_ray.startup import credentials_for_running, is_responding
+from trilogue.cluster.on_ray import former_processes, launcher, startup
 from trilogue.cluster.ray_support.node_tasks import wait_until_installed
 from trilogue.cluster.running.locate import LocatedSystem
 from trilogue.cluster.running.status import StatusPoller, gather_running, leading, session_actors_in, stores_in
@@ -48,7 +45,7 @@ def responding_system(data: Path) -> RunFile | None:
     )
     stores = {name: join_address(host, places.ports.get(name, 0)) for name, host in places.hosts.items()}
     known = replace(known, actors=stores | known.actors)
-    return known if is_responding(known) else None
+    return known if startup.is_responding(known) else None
 
 
 def leave_former_ray(data: Path) -> None:
@@ -63,7 +60,7 @@ def _with_one_more_move(record: ClusterRecord) -> ClusterRecord:
 
 
 def _record_on_this_ray(data: Path, name: str) -> ClusterRecord | None:
-    found = find_desired(settings_of(data=data, name=name), data_is_given=True)
+    found = launcher.find_desired(settings_of(data=data, name=name), data_is_given=True)
     return found[0].record if found is not None else None
 
 
@@ -162,7 +159,7 @@ class RayMove:
         from trilogue.cluster.actor_classes import deployment_of
 
         settings, actors = self._settings, self._first["actors"]
-        credentials = credentials_for_running(settings, self.record)
+        credentials = startup.credentials_for_running(settings, self.record)
         machines.adopt(settings.data, self.nodes)
         self.record = record = _with_one_more_move(_read_record(settings.data))
         token = self.run_file.token()
@@ -242,8 +239,8 @@ def _read_record(data: Path) -> ClusterRecord:
     return record
 
 
-def _process_of(actor: AnyActorStatus) -> ActorProcess:
-    return ActorProcess(actor["pid"], split_address(actor["address"])[1])
+def _process_of(actor: AnyActorStatus) -> former_processes.ActorProcess:
+    return former_processes.ActorProcess(actor["pid"], split_address(actor["address"])[1])
 
 
 def _copied(status: SystemStatus) -> int:

@@ -18,15 +18,8 @@ from ray import cloudpickle
 from trilogue.actors.protocol.errors import UsageError
 from trilogue.actors.protocol.limits import MIB
 from trilogue.durable.handlers.group import Group
-from trilogue.values.type_hints.annotations import (
-    UNRESOLVED,
-    annotations_of,
-    default_of,
-    is_alias,
-    substituted,
-    written_bases,
-    written_hints,
-)
+from trilogue.values.type_hints import annotations
+from trilogue.values.type_hints.annotations import default_of
 from trilogue.values.type_hints.models import CarriedHints
 
 SHIPPED_BYTES_MAX: Final = 90 * MIB  # Ray refuses a class of over 95 MiB.
@@ -72,7 +65,7 @@ class _Pickler(_Base):  # type: ignore[misc]
             return TypeVarTuple, (value.__name__,)
         elif isinstance(value, TypeVar) and (default := default_of(value)) is not NoDefault:  # cloudpickle would drop it.
             return functools.partial(TypeVar, default=default), (value.__name__, *value.__constraints__)
-        elif is_alias(value) and not _is_importable(value):
+        elif annotations.is_alias(value) and not _is_importable(value):
             return self._reduce_alias(value)
         reduced = super().reducer_override(value)
         if isinstance(value, type) and reduced is not NotImplemented:
@@ -84,7 +77,7 @@ class _Pickler(_Base):  # type: ignore[misc]
     def _reduce_alias(self, alias: Any) -> Any:
         kind: Any = type(alias)
         name, parameters, value = alias.__name__, alias.__type_params__, Any
-        with contextlib.suppress(*UNRESOLVED):
+        with contextlib.suppress(*annotations.UNRESOLVED):
             value = alias.__value__
         if kind.__module__ != "typing":  # The backport is not lazy, so it cannot contain itself.
             return functools.partial(kind, type_params=parameters), (name, value)
@@ -99,7 +92,7 @@ def _is_importable(alias: Any) -> bool:
 def _readable_hints(function: Any) -> Iterator[None]:
     """Let cloudpickle read a function's deferred hints, even if some cannot be evaluated."""
     if (annotate := getattr(function, "__annotate__", None)) is not None:
-        function.__annotations__ = written_hints(function)
+        function.__annotations__ = annotations.written_hints(function)
     try:
         yield
     finally:
@@ -111,10 +104,10 @@ def _resolve_hints(cls: type, reduced: tuple[Any, ...]) -> None:
     """Put resolved type hints into a class's pickled state. A worker could not look up the main script's names in them."""
     match reduced:
         case _, _, (dict(attributes), *_), *_:
-            if own := written_hints(cls):
-                hints = annotations_of(cls)
+            if own := annotations.written_hints(cls):
+                hints = annotations.annotations_of(cls)
                 attributes["__annotations__"] = {name: hints[name] for name in own}
-            if bases := written_bases(cls):
+            if bases := annotations.written_bases(cls):
                 attributes["__orig_bases__"] = bases
 
 
@@ -136,7 +129,7 @@ def type_alias(name: str, parameters: tuple[Any, ...], held: dict[str, Any]) -> 
     """
 
     def value(variables: Sequence[Any] = ()) -> Any:
-        return substituted(held["value"], dict(zip(parameters, variables, strict=True)))
+        return annotations.substituted(held["value"], dict(zip(parameters, variables, strict=True)))
 
     declared, used = [], []
     for at, one in enumerate(parameters):

@@ -34,7 +34,7 @@ from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.runtime.locks import DirectoryLock
 from trilogue.actors.runtime.platforms import check_platform
 from trilogue.actors.status import StoreStatus
-from trilogue.cluster import files, restoring
+from trilogue.cluster import files, machines, restoring, starting
 from trilogue.cluster.autoscaling import marked, marked_for_start, scaling_of, warn_of_autoscaler
 from trilogue.cluster.config.addresses import check_host, check_node_addresses, choose_ports, listening
 from trilogue.cluster.config.partitions import partitions_for
@@ -44,25 +44,11 @@ from trilogue.cluster.control.register_keeper import SILENT
 from trilogue.cluster.directory_owners import owners_in
 from trilogue.cluster.file_owners import RECORD_MARKER, refuse_root
 from trilogue.cluster.files import STANDBY, SUPERVISOR, ClusterRecord, Desired, RayRun, RunFile, store_names
-from trilogue.cluster.machines import (
-    System,
-    check_tls,
-    find_stores,
-    keep_on_all,
-    living_nodes,
-    note,
-    on_all,
-    on_each,
-    others,
-    placing_restored_store,
-    sharing,
-)
+from trilogue.cluster.machines import System, living_nodes, on_all, on_each, others
 from trilogue.cluster.on_ray.head import AUTO, alive, boot_mark, end_head, keep_logs, members, name_of, wait_for_actors
 from trilogue.cluster.ray_support.node_tasks import wait_until_installed
-from trilogue.cluster.restoring import FOLDER, check_no_backup
 from trilogue.cluster.running.locate import LocatedSystem, first_responding_address, stop_workers, wait_for
 from trilogue.cluster.running.outside_stores import check_new_servers, former_directory, refuse_copy, retire
-from trilogue.cluster.starting import credentials_for, record_start, wait_for_partitions
 from trilogue.cluster.status_types import STILL_STARTING, RegisterStatus, SupervisorStatus
 from trilogue.cluster.terminal import Progress, one_line, run, shell_command_line, warn, write_lines
 
@@ -183,8 +169,8 @@ def sized_for_cluster(settings: Settings) -> Settings:
     nodes = living_nodes()
     nodes = nodes if settings.on else marked(nodes, scaling_of(nodes))
     nodes = [node for node in nodes if node.has.issuperset(settings.on or ()) and not node.is_releasable]
-    machines, cores = len({node.host for node in nodes}), int(sum(node.cpus for node in nodes))
-    return replace(settings, partitions=partitions_for(machines, cores or machines))  # Nodes may offer Ray no CPU.
+    hosts, cores = len({node.host for node in nodes}), int(sum(node.cpus for node in nodes))
+    return replace(settings, partitions=partitions_for(hosts, cores or hosts))  # Nodes may offer Ray no CPU.
 
 
 def _advice_for(running: RunFile) -> str:
@@ -204,7 +190,7 @@ def check_free(settings: Settings) -> None:
     """
     if (known := find_alive(settings.data)) is not None:
         raise DirectoryInUse(f"{settings.data} is in use by the running system at {known.addresses[0]}: {_advice_for(known)}")
-    check_no_backup(settings.data)
+    restoring.check_no_backup(settings.data)
     recorded, stores = owners_in(str(settings.data))
     if recorded and (error := files.overwritten_error(str(settings.data), recorded, stores)):
         raise error
@@ -239,17 +225,17 @@ def _check_start(settings: Settings, record: ClusterRecord) -> None:
         if first:
             choose_ports(files.actor_names(record), host, first, {})
     check_new_servers(record, settings.data)
-    check_tls(record)
+    machines.check_tls(record)
     if record.places is None:
         _check_disk(settings)
     if record.is_from_backup:
         if not settings.expire_restored and (danger := restoring.retention_danger(record)):
             raise InvalidSettings(danger)
         restoring.check_directories(str(settings.data), record)
-        if (settings.data / FOLDER).exists() and any(map(record.server_of, store_names(record))):
+        if (settings.data / restoring.FOLDER).exists() and any(map(record.server_of, store_names(record))):
             restoring.check_servers(settings.data, record, redis_credentials())
-        if (settings.data / FOLDER).exists():  # The first store stays on this machine.
-            _check_disk(replace(settings, data=Path(own_directory(record, FOLDER, settings.data))))
+        if (settings.data / restoring.FOLDER).exists():  # The first store stays on this machine.
+            _check_disk(replace(settings, data=Path(own_directory(record, restoring.FOLDER, settings.data))))
 
 
 def credentials_for_running(settings: Settings, record: ClusterRecord) -> Credentials:
@@ -259,14 +245,14 @@ def credentials_for_running(settings: Settings, record: ClusterRecord) -> Creden
         return NOBODY
     from trilogue.actors.journal.media.redis import check_server
 
-    credentials, errors = redis_credentials(), []
+    credentials, refusals = redis_credentials(), []
     for name, server in servers.items():
         try:
             check_server(parse_redis_url(server), credentials, record.cluster, name)
         except ServerUnusable as error:
-            errors.append(error)
-    if len(errors) == len(servers):  # A single server may be down.
-        raise errors[0]
+            refusals.append(error)
+    if len(refusals) == len(servers):  # A single server may be down.
+        raise refusals[0]
     return credentials
 
 
@@ -366,7 +352,7 @@ def start_system(
         raise
     for path in paths:
         known.write(path)
-    on_each(others(desired.record, living_nodes()), note, known)
+    on_each(others(desired.record, living_nodes()), machines.note, known)
     return desired, known
 
 
@@ -380,17 +366,17 @@ def _desired(settings: Settings, run_files: tuple[str, ...], started_by: str) ->
     record, _ = open_data(settings)
     check_node_addresses((node.host for node in homes_for(record, nodes)), (node.host for node in nodes))
     record, token = open_data(settings, len(homes_for(record, nodes)))
-    credentials = credentials_for(record)
-    with placing_restored_store(record, settings, credentials, nodes):
-        hosts = plan(record, nodes, here, find_stores(record, settings.data, nodes))
+    credentials = starting.credentials_for(record)
+    with machines.placing_restored_store(record, settings, credentials, nodes):
+        hosts = plan(record, nodes, here, machines.find_stores(record, settings.data, nodes))
         check_on(record, hosts, nodes)
         _warn_of_shared_fates(record, settings.data, hosts, nodes)
         warn_of_autoscaler(record, hosts, nodes)
         host, first = listening(settings.listen, len({here.host, *hosts.values()}), here.host)
         if record.tls:
-            on_all(others(record._replace(places=files.Places(hosts, {})), nodes), check_tls, record)
-        record = record_start(settings, record, hosts, host, first)
-        keep_on_all(others(record, nodes), settings.data, System(record, token))
+            on_all(others(record._replace(places=files.Places(hosts, {})), nodes), machines.check_tls, record)
+        record = starting.record_start(settings, record, hosts, host, first)
+        machines.keep_on_all(others(record, nodes), settings.data, System(record, token))
     return Desired(record, str(settings.data), token, host, run_files, started_by, settings.allow_tmpfs, credentials)
 
 
@@ -399,7 +385,7 @@ def _warn_of_shared_fates(record: ClusterRecord, data: Path, hosts: dict[str, st
     if warning := spot_warning(record, hosts, nodes):
         warn(warning)
     homes = [node for node in nodes if node.host in hosts.values()]
-    if len(set(hosts.values())) > 1 and not record.urls and len(shared := sharing(data, homes)) > 1:
+    if len(set(hosts.values())) > 1 and not record.urls and len(shared := machines.sharing(data, homes)) > 1:
         advice = "for independent copies, give --data a directory on each machine's own disk"
         warn(f"{', '.join(sorted(shared))} share {data}, so their copies are on one file system: {advice}")
 
@@ -457,7 +443,7 @@ def _wait_for_partitions(desired: Desired, supervisor: Any, deadline: float, pro
     def status() -> SupervisorStatus | None:
         return results[0] if (results := call_actor(supervisor, "status")) else None
 
-    problem, lost = wait_for_partitions(status, deadline, DEFAULT_LIMITS.wait_look_ms / 1000, is_certain, progress)
+    problem, lost = starting.wait_for_partitions(status, deadline, DEFAULT_LIMITS.wait_look_ms / 1000, is_certain, progress)
     if problem:
         raise _needs_rescue(desired.data, lost) if lost else LaunchError("; ".join([problem, *unopened[:1]]))
 

@@ -10,8 +10,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from trilogue import wire
-from trilogue.actors.net import in_memory
-from trilogue.actors.net.addresses import split_address
+from trilogue.actors.net import addresses, in_memory
 from trilogue.actors.protocol.errors import LaunchError
 from trilogue.actors.runtime.green_threads import require_real_threads
 from trilogue.client.connection import discovery
@@ -72,7 +71,7 @@ def find_home(known: LocatedSystem | None) -> WorkerHome:
     local = run(discovery.from_ray())
     if local is not None and not {*local.addresses}.isdisjoint(known.addresses) and _has_supervisor():
         return WorkerHome(own_namespace())
-    is_local = all(split_address(address)[0] in LOOPBACK for address in known.addresses)
+    is_local = all(addresses.split_address(address)[0] in LOOPBACK for address in known.addresses)
     if is_local and len({node.host for node in living_nodes()}) > 1:
         logger.warning(
             "the system listens on loopback, so its workers run only on this machine: start it with --listen 0.0.0.0"
@@ -89,7 +88,7 @@ def _has_supervisor() -> bool:
 
 def _locate_as_client() -> LocatedSystem:
     if found := discovery.test_systems[-1] if discovery.test_systems else discovery.ancestors_test_system():
-        if split_address(found.addresses[0])[0] == in_memory.HOST:
+        if addresses.split_address(found.addresses[0])[0] == in_memory.HOST:
             raise LaunchError("workers on Ray cannot reach a test system: start the app with the test system's own `start`")
         return LocatedSystem(found.addresses, found.token, None)
     if not os.environ.get("TRILOGUE_ADDRESS") and (own := discovery.own_system()) is not None:

@@ -22,13 +22,11 @@ from trilogue.actors.net.handshake import VERSION
 from trilogue.actors.protocol.errors import LaunchError
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, WORKERS_MAX
 from trilogue.client.connection import discovery
-from trilogue.client.connection.discovery import OwnSystem
-from trilogue.cluster import actor_classes
+from trilogue.cluster import actor_classes, machines
 from trilogue.cluster.autoscaling import Selector, avoiding_options, ray_options
 from trilogue.cluster.config.placement import RayNode
 from trilogue.cluster.control.ray_deployment import ACTOR_OPTIONS
 from trilogue.cluster.files import GATEWAYS, WORKERS
-from trilogue.cluster.machines import host_of_unstarted, node_of_unstarted
 from trilogue.cluster.on_ray.holds import Hold
 from trilogue.cluster.ray_support.runtime_envs import setup_failure
 
@@ -83,7 +81,7 @@ class Blueprint(NamedTuple):
     namespace: str
     code: bytes
     options: dict[str, Any]
-    system: OwnSystem | None
+    system: discovery.OwnSystem | None
     preferred: Sequence[Selector] = ()
     avoided: Selector | None = None
 
@@ -180,7 +178,7 @@ class WorkerActor:
 
     def intended_node(self) -> RayNode | None:
         """Return the node on which Ray tries to start the worker, if that is known."""
-        return node_of_unstarted(self._handle)
+        return machines.node_of_unstarted(self._handle)
 
     def until_ready(self) -> None:
         """Wait until the worker is running, however long its resources take to set up. Raises `LaunchError`."""
@@ -190,7 +188,7 @@ class WorkerActor:
         try:
             ray.get(ready)
         except ray.exceptions.RayError as error:
-            raise start_error(self.name, error, host_of_unstarted(self._handle)) from error
+            raise start_error(self.name, error, machines.host_of_unstarted(self._handle)) from error
 
     def origin(self) -> WorkerOrigin | None:
         """Return how the worker was made, or None if it does not say."""

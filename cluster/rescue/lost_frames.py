@@ -16,21 +16,10 @@ from typing import Any, Final
 from trilogue.actors.journal.control_records import FillRecord
 from trilogue.actors.journal.identity import read_identity
 from trilogue.actors.journal.journal import Journal
+from trilogue.actors.protocol.format import records as record_format
 from trilogue.actors.protocol.format.compacted_frame import header_of, lost_frame, payload_of_records
 from trilogue.actors.protocol.format.folds import FoldedNumbers, Link, clipped
 from trilogue.actors.protocol.format.frames import VERSION, Header
-from trilogue.actors.protocol.format.records import (
-    GONE,
-    SKIP,
-    Alias,
-    Fold,
-    Record,
-    Run,
-    Skip,
-    TrimmedRun,
-    TrimRecord,
-    unpack_records,
-)
 from trilogue.actors.protocol.ids import EPOCH_NUMBERS, follows, is_streamed
 from trilogue.actors.protocol.messages import Edit
 from trilogue.cluster.files import ClusterRecord, store_names
@@ -76,7 +65,7 @@ def _placeholders(partition: int, stores: list[ScannedStore]) -> list[bytes]:
 
     gaps = _Gaps()
     for frame in filter(None, map(read, crcs)):
-        gaps.begin_after_folds(unpack_records(payload_of_records(frame)))
+        gaps.begin_after_folds(record_format.unpack_records(payload_of_records(frame)))
     missing = _missing_records(((index, read(index)) for index in crcs), gaps)
     made: dict[int, bytes] = {}
     above: Header | None = None  # Each placeholder takes its epoch from the next frame.
@@ -101,7 +90,7 @@ def _missing_records(frames: Iterable[tuple[int, bytes | None]], gaps: _Gaps) ->
         if frame is None:
             latest = missing[index] = []
         else:
-            for record in unpack_records(payload_of_records(frame)):
+            for record in record_format.unpack_records(payload_of_records(frame)):
                 latest += gaps.before(record)
     return missing
 
@@ -113,24 +102,24 @@ class _Gaps:
         self._last_seq: dict[str, int] = {}
         self._last_n: dict[tuple[str, str], int] = {}
 
-    def begin_after_folds(self, records: Iterable[Record]) -> None:
+    def begin_after_folds(self, records: Iterable[record_format.Record]) -> None:
         """Note the numbers that folds restate. Their records are not lost, even if they are missing."""
         for fold in records:
-            if isinstance(fold, Fold):
+            if isinstance(fold, record_format.Fold):
                 self._last_seq[fold.session] = fold.before - 1
                 self._last_n.update(((fold.session, one.sender_id), one.last_n) for one in FoldedNumbers.of(fold).senders)
 
-    def before(self, record: Record) -> list[list[Any]]:
+    def before(self, record: record_format.Record) -> list[list[Any]]:
         """Consume the next record, and return placeholder records for the seqs and sender numbers missing before it."""
-        if isinstance(record, Run | TrimmedRun):
-            count = len(record.bodies) if isinstance(record, Run) else record.messages
+        if isinstance(record, record_format.Run | record_format.TrimmedRun):
+            count = len(record.bodies) if isinstance(record, record_format.Run) else record.messages
             missing = self._seqs(record.session, record.first_seq - 1)
             self._last_seq[record.session] = max(record.first_seq + count - 1, self._last_seq.get(record.session, 0))
             return missing + self._numbers(record.session, record.sender_id, record.first_n, count)
-        missing = self._seqs(record.session, record.before - 1) if isinstance(record, TrimRecord) else []
-        if isinstance(record, Alias | Edit):
+        missing = self._seqs(record.session, record.before - 1) if isinstance(record, record_format.TrimRecord) else []
+        if isinstance(record, record_format.Alias | Edit):
             missing += self._seqs(record.session, record.seq)
-        if isinstance(record, Alias | Skip):
+        if isinstance(record, record_format.Alias | record_format.Skip):
             missing += self._numbers(record.session, record.sender_id, record.n, 1)
         return missing
 
@@ -140,7 +129,7 @@ class _Gaps:
             return []
         n = self._last_n.get((session, UNKNOWN_SENDER), 0)
         self._last_seq[session], self._last_n[session, UNKNOWN_SENDER] = upto, n + upto - last
-        return [[GONE, session, UNKNOWN_SENDER, n + 1, last + 1, 0, upto - last, []]]
+        return [[record_format.GONE, session, UNKNOWN_SENDER, n + 1, last + 1, 0, upto - last, []]]
 
     def _numbers(self, session: str, sender_id: str, first_n: int, count: int) -> list[list[Any]]:
         if is_streamed(sender_id):  # Its numbers have gaps anyway.
@@ -149,4 +138,4 @@ class _Gaps:
         self._last_n[session, sender_id] = max(last, first_n + count - 1)
         epoch_start = first_n - (first_n - 1) % EPOCH_NUMBERS
         start = epoch_start if follows(sender_id, last, epoch_start) else last + 1
-        return [[SKIP, session, sender_id, n, 0] for n in range(start, first_n)]
+        return [[record_format.SKIP, session, sender_id, n, 0] for n in range(start, first_n)]

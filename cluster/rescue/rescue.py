@@ -48,16 +48,8 @@ from trilogue.actors.protocol.register.votes import (
     rescued,
     vote_from_prepare,
 )
-from trilogue.actors.protocol.replication.partition_record import (
-    VACANT,
-    PartitionRecord,
-    Range,
-    Replica,
-    decision_key,
-    decode_record,
-    encode_record,
-    record_key,
-)
+from trilogue.actors.protocol.replication import partition_record
+from trilogue.actors.protocol.replication.partition_record import VACANT, encode_record, record_key
 from trilogue.actors.replication.register_client import RegisterClient
 from trilogue.actors.status import StoreStatus
 from trilogue.cluster.running.locate import LocatedSystem, connection_to
@@ -75,7 +67,7 @@ class SurvivingLog(NamedTuple):
     frame. `links` maps frame index to CRC, for each frame in this store that directly precedes another store's first frame.
     """
 
-    member: Replica
+    member: partition_record.Replica
     answer: FenceResponse
     base_prev: int
     links: dict[int, int]
@@ -114,24 +106,24 @@ class Recovery(NamedTuple):
 
     source: str
     last: int
-    ranges: tuple[Range, ...]
+    ranges: tuple[partition_record.Range, ...]
     holes: tuple[tuple[int, int], ...]
     doubts: tuple[str, ...]
     conflict: str
 
 
-def is_vacant(member: Replica) -> bool:
+def is_vacant(member: partition_record.Replica) -> bool:
     """Return true if the replica is a placeholder rather than a real store."""
     return member.store.startswith(VACANT)
 
 
-def least_ensemble(min_copies: int, ranges: Sequence[Range]) -> int:
+def least_ensemble(min_copies: int, ranges: Sequence[partition_record.Range]) -> int:
     """Return the fewest copies that any acked message had. Frame ranges that list only placeholder replicas are ignored."""
     sizes = [sum(not is_vacant(member) for member in one.members) for one in ranges]
     return min([min_copies, *filter(None, sizes)])
 
 
-def recover(logs: Sequence[SurvivingLog], copies: int, min_copies: int, vacant: Replica) -> Recovery:
+def recover(logs: Sequence[SurvivingLog], copies: int, min_copies: int, vacant: partition_record.Replica) -> Recovery:
     """Plan the recovery from the logs of all surviving stores. `vacant` stands in wherever a store is missing."""
     committed = max(log.committed for log in logs)
     witnesses = [log for log in logs if log.committed == committed]
@@ -149,7 +141,7 @@ def recover(logs: Sequence[SurvivingLog], copies: int, min_copies: int, vacant: 
     ranges, holes = _ranges(equal[:copies], best, logs, vacant)
     members = ranges[-1].members
     if len(members) < min_copies:
-        ranges = (*ranges[:-1], Range(ranges[-1].first, (*members, vacant)))
+        ranges = (*ranges[:-1], partition_record.Range(ranges[-1].first, (*members, vacant)))
     return Recovery(best.member.name, best.last_index, ranges, holes, tuple(doubts), "")
 
 
@@ -169,11 +161,11 @@ def _doubt(best: SurvivingLog, other: SurvivingLog, committed: int) -> str:
 
 
 def _ranges(
-    members: Sequence[SurvivingLog], best: SurvivingLog, logs: Sequence[SurvivingLog], vacant: Replica
-) -> tuple[tuple[Range, ...], tuple[tuple[int, int], ...]]:
+    members: Sequence[SurvivingLog], best: SurvivingLog, logs: Sequence[SurvivingLog], vacant: partition_record.Replica
+) -> tuple[tuple[partition_record.Range, ...], tuple[tuple[int, int], ...]]:
     """Return which stores hold which frames, from frame 1 onward, and the intervals of lost frames."""
     first = max(log.answer.base for log in members)
-    ranges = [Range(first, tuple(log.member for log in members))]
+    ranges = [partition_record.Range(first, tuple(log.member for log in members))]
     # Work backward from frame `first`. At each step, find the stores whose CRC chain leads to that frame, and take the one
     # whose log starts earliest.
     at = next((log for log in members if log.answer.base == first), best)
@@ -181,10 +173,10 @@ def _ranges(
         before = [log for log in logs if log.answer.base < first and log.links.get(first - 1) == at.base_prev]
         before += [log for log in members if log.answer.base < first]
         if not before:
-            return (Range(1, (vacant,)), *ranges), ((1, first - 1),)
+            return (partition_record.Range(1, (vacant,)), *ranges), ((1, first - 1),)
         at = min(before, key=lambda log: log.answer.base)
         first = at.answer.base
-        ranges.insert(0, Range(first, (at.member,)))
+        ranges.insert(0, partition_record.Range(first, (at.member,)))
     return tuple(ranges), ()
 
 
@@ -305,7 +297,7 @@ class Rescue:
         self._register = RegisterClient(
             founders_of(layout.stores), connections.get, DEFAULT_LIMITS, others=lambda: layout.stores
         )
-        self._replicas: dict[str, Replica] = {}
+        self._replicas: dict[str, partition_record.Replica] = {}
         self._acceptors: dict[str, str] = {}
         self._epochs: dict[int, int] = {}
         self._addresses: dict[int, str] = {}
@@ -374,20 +366,20 @@ class Rescue:
             info = connection.peer_info
             if not isinstance(info.get("store"), str) or not isinstance(info.get("incarnation"), int):
                 raise Unavailable(f"{name} is not open yet, or refuses to serve (`trilogue status` shows why): fix that first")
-            self._replicas[name] = Replica(name, info["store"], info["incarnation"])
+            self._replicas[name] = partition_record.Replica(name, info["store"], info["incarnation"])
             if name in voter_set.acceptors and name in self._acceptors and not self._has_vote(voter_set, name):
                 raise Unavailable(f"{name} is no longer the same store, because its directory was emptied: add --lost {name}")
         if not self._survivors:
             raise Unavailable("no store has survived: there is no data to recover")
 
-    async def _old_records(self, voter_set: VoterSet) -> dict[int, PartitionRecord]:
+    async def _old_records(self, voter_set: VoterSet) -> dict[int, partition_record.PartitionRecord]:
         """Return the newest partition records that the surviving stores accepted. Lost stores may have had newer records."""
-        found: dict[int, PartitionRecord] = {}
+        found: dict[int, partition_record.PartitionRecord] = {}
         first = max(1, voter_set.number // ERA * ERA, voter_set.number - VOTER_SETS_BACK)
         for number in range(voter_set.number, first - 1, -1):
             pending = [p for p in self._layout.layouts.logs if p not in found]
             cells = await asyncio.gather(*(self._accepted(number, record_key(partition)) for partition in pending))
-            found |= {p: decode_record(data) for p, data in zip(pending, cells, strict=True) if data}
+            found |= {p: partition_record.decode_record(data) for p, data in zip(pending, cells, strict=True) if data}
         return found
 
     async def _accepted(self, number: int, key: str) -> bytes:
@@ -407,7 +399,7 @@ class Rescue:
         _, data = best
         return data
 
-    def _check_records(self, records: dict[int, PartitionRecord]) -> None:
+    def _check_records(self, records: dict[int, partition_record.PartitionRecord]) -> None:
         """Raise `Unavailable` if a "lost" replica still has its data, or if a surviving replica's identity has changed."""
         for partition, record in records.items():
             self._epochs[partition] = record.epoch
@@ -422,7 +414,7 @@ class Rescue:
                         f"emptied: add --lost {replica.name}"
                     )
 
-    async def _inspect_partitions(self, records: dict[int, PartitionRecord]) -> tuple[str, ...]:
+    async def _inspect_partitions(self, records: dict[int, partition_record.PartitionRecord]) -> tuple[str, ...]:
         """Record the highest known epochs, and return the stores that may have lost frames that they once held."""
         uncertain: set[str] = set()
         for name in self._survivors:
@@ -448,7 +440,7 @@ class Rescue:
             progress(f"fencing partition {partition_number(partition)} of {self._layout.partitions}")
             epochs[partition], responses = await self._fence(partition, writer)
             logs = await self._surviving_logs(partition, responses)
-            vacant = Replica(self._lost[0] if self._lost else "nobody", VACANT + uuid.uuid4().hex, 0)
+            vacant = partition_record.Replica(self._lost[0] if self._lost else "nobody", VACANT + uuid.uuid4().hex, 0)
             recoveries[partition] = recover(logs, self._layout.copies, self._layout.min_copies, vacant)
         self._check_recoveries(recoveries, accept_loss=accept_loss)
         if not facts.whole or any(one.doubts for one in recoveries.values()):
@@ -459,12 +451,12 @@ class Rescue:
         await self._register.tell(voter_set, self._connections)
         if (layouts := self._layout.layouts).is_copying:
             # Restore it as undecided. If a parent has sealed its log, the Supervisor decides to switch again.
-            await self._register.restore(decision_key(layouts), 0, b"")
+            await self._register.restore(partition_record.decision_key(layouts), 0, b"")
         kept = set()
         for partition, recovery in recoveries.items():
             progress(f"restoring the record of partition {partition_number(partition)} of {self._layout.partitions}")
             epoch = epochs[partition] if facts.whole and not recovery.doubts else max(epochs[partition], SET_BACK_EPOCH)
-            record = PartitionRecord(epoch, writer, self._addresses.get(partition, ""), recovery.ranges)
+            record = partition_record.PartitionRecord(epoch, writer, self._addresses.get(partition, ""), recovery.ranges)
             version = voter_set.number // ERA * VERSION_STEP
             if isinstance(await self._register.restore(record_key(partition), version, encode_record(record)), VersionConflict):
                 kept.add(partition)  # An earlier rescue already restored this record.

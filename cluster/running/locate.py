@@ -22,15 +22,8 @@ from trilogue.actors.protocol.errors import DataError, NotAuthorized, TrilogueEr
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.client import Client
 from trilogue.client.addresses import split_addresses
-from trilogue.client.connection.discovery import (
-    SUPERVISORS,
-    DiscoveredSystem,
-    ancestors_test_system,
-    ask_supervisors,
-    own_namespace,
-    through_ray_address,
-)
-from trilogue.client.connection.projects import all_run_files
+from trilogue.client.connection import discovery, projects
+from trilogue.client.connection.discovery import DiscoveredSystem, ask_supervisors
 from trilogue.client.paths import absolute_data_path
 from trilogue.cluster.files import RunFile, data_run_file, default_data, find_run_file, read_run_file
 from trilogue.cluster.running.local_nodes import node_data, own_nodes, running_heads
@@ -110,7 +103,7 @@ def locate(address: str | None, data: Path | None) -> LocatedSystem:
     token, and `UsageError` for a malformed address or if several systems could be meant."""
     source, named = "--address", address
     if address is None and data is None:
-        if (test := ancestors_test_system()) is not None:
+        if (test := discovery.ancestors_test_system()) is not None:
             return LocatedSystem(test.addresses, test.token, None)
         source, named = "TRILOGUE_ADDRESS", os.environ.get("TRILOGUE_ADDRESS") or None
     if named is not None:
@@ -120,7 +113,7 @@ def locate(address: str | None, data: Path | None) -> LocatedSystem:
         others = run.addresses if run is not None else []
         return _with_credentials(list(dict.fromkeys([*addresses, *others])), run)
     run = local_run_file(data)
-    if run is None and data is None and (found := through_ray_address() or _through_own_node()) is not None:
+    if run is None and data is None and (found := discovery.through_ray_address() or _through_own_node()) is not None:
         token_file = os.environ.get("TRILOGUE_TOKEN_FILE", "")
         token = read_token(token_file) if token_file else found.token
         return LocatedSystem(found.addresses, token, None, token_file, os.environ.get("TRILOGUE_TLS_DIR") or found.tls)
@@ -143,7 +136,7 @@ def _through_own_node() -> DiscoveredSystem | None:
     """Ask the Ray of this machine's node, because a machine without stores has no run file."""
     for head in own_nodes() if node_data() is not None else ():
         with contextlib.suppress(Unavailable):
-            where = ask_supervisors(head, own_namespace(), SUPERVISORS)
+            where = ask_supervisors(head, discovery.own_namespace(), discovery.SUPERVISORS)
             return DiscoveredSystem(where["addresses"], where["token"], "trilogue node", where.get("tls", ""))
     return None
 
@@ -194,7 +187,7 @@ async def data_unless_running(address: str | None, data: Path | None) -> Path | 
 
 
 def _run_file_with(addresses: list[str], data: Path | None) -> RunFile | None:
-    for path in all_run_files() if data is None else [data_run_file(absolute_data_path(data))]:
+    for path in projects.all_run_files() if data is None else [data_run_file(absolute_data_path(data))]:
         with contextlib.suppress(DataError, Unavailable):
             if (run := read_run_file(path)) is not None and set(addresses) & set(run.addresses):
                 return run

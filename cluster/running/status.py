@@ -26,26 +26,12 @@ from trilogue.actors.protocol.register.votes import FOUNDERS
 from trilogue.actors.protocol.retention_policy import RetentionPolicy, RetentionRule, policy_as_json, policy_in
 from trilogue.actors.status import SessionActorStatus, StoreStatus
 from trilogue.client.connection.discovery import SUPERVISORS
+from trilogue.cluster import status_types, terminal
 from trilogue.cluster.config.quantities import bytes_text, time_text
 from trilogue.cluster.config.settings import COPIES_DEFAULT, LOOPBACK
 from trilogue.cluster.files import SUPERVISOR, ClusterRecord, find_run_file, record_of, session_name
 from trilogue.cluster.running.locate import LocatedSystem, ask_all, is_response
-from trilogue.cluster.status_types import (
-    AnyActorStatus,
-    AssignmentStatus,
-    IndexSummary,
-    Margin,
-    Margins,
-    PartitionSummary,
-    RegisterStatus,
-    RetentionStatus,
-    RunFacts,
-    StoreSummary,
-    SupervisorStatus,
-    SystemStatus,
-    VoterSetStatus,
-)
-from trilogue.cluster.terminal import shell_command_line
+from trilogue.cluster.status_types import Margin, PartitionSummary, SystemStatus
 
 
 def protection(hosts: Mapping[str, str], copies: int, servers: Mapping[str, str] = MappingProxyType({})) -> str:
@@ -74,7 +60,7 @@ def _protection_text(hosts: Mapping[str, str], copies: int) -> str:
 
 def one_copy_in_words(data: str | None) -> tuple[str, str]:
     """Return a warning about data that has one copy, and the advice that goes with it."""
-    command = shell_command_line("up", *(("--data", data) if data else ()), "--copies", str(COPIES_DEFAULT))
+    command = terminal.shell_command_line("up", *(("--data", data) if data else ()), "--copies", str(COPIES_DEFAULT))
     return "there is only one copy of each message, so a lost disk loses messages", f"`{command}` adds copies"
 
 
@@ -162,22 +148,22 @@ class StatusPoller:
         return status
 
 
-def leading(actors: Mapping[str, AnyActorStatus]) -> SupervisorStatus | None:
+def leading(actors: Mapping[str, status_types.AnyActorStatus]) -> status_types.SupervisorStatus | None:
     """Return the leading Supervisor's status from `actors`, else any Supervisor's, else None."""
     responding = (actors[name] for name in SUPERVISORS if name in actors)
     supervisors = [one for one in responding if one["role"] == "supervisor"]
     return next((one for one in supervisors if one["leads"]), supervisors[0] if supervisors else None)
 
 
-def stores_in(actors: Mapping[str, AnyActorStatus]) -> dict[str, StoreStatus]:
+def stores_in(actors: Mapping[str, status_types.AnyActorStatus]) -> dict[str, StoreStatus]:
     return {name: one for name, one in actors.items() if one["role"] == "store"}
 
 
-def session_actors_in(actors: Mapping[str, AnyActorStatus]) -> dict[str, SessionActorStatus]:
+def session_actors_in(actors: Mapping[str, status_types.AnyActorStatus]) -> dict[str, SessionActorStatus]:
     return {name: one for name, one in actors.items() if one["role"] == "session"}
 
 
-def writer_of(partition: PartitionSummary, actors: Mapping[str, AnyActorStatus]) -> SessionActorStatus | None:
+def writer_of(partition: PartitionSummary, actors: Mapping[str, status_types.AnyActorStatus]) -> SessionActorStatus | None:
     """Return the status of the partition's writer, or None if it did not respond."""
     writer = actors.get(partition["actor"] or "")
     return writer if writer is not None and writer["role"] == "session" else None
@@ -246,7 +232,7 @@ def is_change_complete(
     return set(new_stores) <= open_names and is_open
 
 
-def _summarize(system: LocatedSystem, actors: dict[str, AnyActorStatus], route: dict[str, Any]) -> SystemStatus:
+def _summarize(system: LocatedSystem, actors: dict[str, status_types.AnyActorStatus], route: dict[str, Any]) -> SystemStatus:
     stores = stores_in(actors)
     sessions = session_actors_in(actors).values()
     supervisor = leading(actors)
@@ -262,7 +248,7 @@ def _summarize(system: LocatedSystem, actors: dict[str, AnyActorStatus], route: 
     partitions = [_partition(log, owners.get(number), views.get(number), route) for number, log in enumerate(logs)]
     division = supervisor["division"] if supervisor else None
     gone = supervisor["register"]["gone"] if supervisor else {}
-    register: RegisterStatus = {**register_of(stores), "gone": gone}
+    register: status_types.RegisterStatus = {**register_of(stores), "gone": gone}
     open_stores = sum(one["state"] == "open" for one in stores.values())
     informed = supervisor or (serving[-1] if serving else None)
     min_copies = informed["min_copies"] if informed is not None else None
@@ -292,7 +278,7 @@ def _summarize(system: LocatedSystem, actors: dict[str, AnyActorStatus], route: 
     return status
 
 
-def _generation_in(actors: Mapping[str, AnyActorStatus]) -> int:
+def _generation_in(actors: Mapping[str, status_types.AnyActorStatus]) -> int:
     """Return the generation of the logs that serve, or have last served."""
     writers = (one["generation"] for one in session_actors_in(actors).values() if "open" in one["took_ms"])
     supervisor = leading(actors)
@@ -303,16 +289,16 @@ def layout_in(status: SystemStatus) -> Layout:
     return Layout(len(status["partitions"]), _generation_in(status["actors"]))
 
 
-def _run_facts(system: LocatedSystem, supervisor: SupervisorStatus | None) -> RunFacts:
+def _run_facts(system: LocatedSystem, supervisor: status_types.SupervisorStatus | None) -> status_types.RunFacts:
     if supervisor and (facts := supervisor["run"]):
         return facts
     if system.run is not None:
         return system.run.facts
-    return RunFacts(data=None, started_by=None, ray=None, logs=None)
+    return status_types.RunFacts(data=None, started_by=None, ray=None, logs=None)
 
 
 def _expected_actors(
-    owners: Iterable[SessionActorStatus], supervisor: SupervisorStatus | None, route: dict[str, Any]
+    owners: Iterable[SessionActorStatus], supervisor: status_types.SupervisorStatus | None, route: dict[str, Any]
 ) -> set[str]:
     expected = {name for one in owners for name in (*one["members"], *one["spares"])}
     routed = {SUPERVISOR, *route.get("actors", ())}
@@ -323,17 +309,17 @@ def _expected_actors(
     return expected - {name for name, host in supervisor["machines"].items() if host in retired}
 
 
-def _retention(known: SupervisorStatus | SessionActorStatus | None) -> RetentionStatus:
+def _retention(known: status_types.SupervisorStatus | SessionActorStatus | None) -> status_types.RetentionStatus:
     if known is None:
         return {"keep_s": None, "keep_bytes": None}
     policy = policy_in(known)
     if not policy.rules:
         return {"keep_s": policy.keep_s, "keep_bytes": policy.keep_bytes}
-    return cast(RetentionStatus, policy_as_json(policy))
+    return cast(status_types.RetentionStatus, policy_as_json(policy))
 
 
 def _partition(
-    log: int, writer: SessionActorStatus | None, view: AssignmentStatus | None, route: dict[str, Any]
+    log: int, writer: SessionActorStatus | None, view: status_types.AssignmentStatus | None, route: dict[str, Any]
 ) -> PartitionSummary:
     """Build a partition's status from its writer's status and the Supervisor's view. If the writer did not respond, its epoch
     and address come from the routing table `route`."""
@@ -386,7 +372,7 @@ def _partition(
     }
 
 
-def _store(one: StoreStatus) -> StoreSummary:
+def _store(one: StoreStatus) -> status_types.StoreSummary:
     journal = one["journal"]
     return {
         "name": one["name"],
@@ -406,7 +392,7 @@ def _store(one: StoreStatus) -> StoreSummary:
     }
 
 
-def _index(store: StoreStatus) -> IndexSummary:
+def _index(store: StoreStatus) -> status_types.IndexSummary:
     """Compute how much of the committed log is indexed. The index lags behind during a rebuild or under load."""
     index = store["index"]
     indexed_upto = index["indexed_upto"] if index else {}
@@ -432,7 +418,7 @@ def _protection(stores: Mapping[str, StoreStatus], partitions: Sequence[Partitio
     return protection({name: at[name] for name in worst}, len(worst), servers)
 
 
-def register_of(stores: Mapping[str, StoreStatus]) -> VoterSetStatus:
+def register_of(stores: Mapping[str, StoreStatus]) -> status_types.VoterSetStatus:
     """Summarize the metadata quorum from the responding stores: the newest voter set, and which of its voters can vote.
 
     `may_lose` is how many voters can be lost at once.
@@ -447,14 +433,14 @@ def register_of(stores: Mapping[str, StoreStatus]) -> VoterSetStatus:
 
 
 def margins(
-    partitions: Sequence[PartitionSummary], register: VoterSetStatus, open_stores: int, min_copies: int | None
-) -> Margins:
+    partitions: Sequence[PartitionSummary], register: status_types.VoterSetStatus, open_stores: int, min_copies: int | None
+) -> status_types.Margins:
     """Return how many more stores can be lost (the status field `may_lose`). `open_stores` is the number of open stores."""
     of_register = _of_register(register, open_stores)
     return {"acks": _of_acks(partitions, of_register, min_copies), "register": of_register}
 
 
-def _of_register(register: VoterSetStatus, open_stores: int) -> Margin:
+def _of_register(register: status_types.VoterSetStatus, open_stores: int) -> Margin:
     at_once = register["may_lose"]
     if at_once is None or at_once < 0:
         return {"at_once": None, "in_turn": None}

@@ -25,36 +25,16 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
+from trilogue.actors.protocol import ids, layout
 from trilogue.actors.protocol.errors import ProtocolError
+from trilogue.actors.protocol.format import records as record_format
 from trilogue.actors.protocol.format.compacted_frame import header_of, is_compacted, payload_of_records
 from trilogue.actors.protocol.format.folds import FoldedNumbers
 from trilogue.actors.protocol.format.frames import Header
 from trilogue.actors.protocol.format.handler_sessions import may_be_actor
 from trilogue.actors.protocol.format.idempotency_keys import ERASED_DIGEST, digest_of
-from trilogue.actors.protocol.format.records import (
-    NO_PROPERTIES,
-    Alias,
-    ClockJumps,
-    Expiry,
-    Fold,
-    Inherited,
-    LowWatermark,
-    Numbered,
-    Omitted,
-    Properties,
-    Record,
-    Revised,
-    Run,
-    Sealed,
-    TrimmedRun,
-    TrimRecord,
-    keys_of,
-    unpack_items,
-    unpack_record,
-)
+from trilogue.actors.protocol.format.records import TrimmedRun
 from trilogue.actors.protocol.format.watermarks import NO_WATERMARKS
-from trilogue.actors.protocol.ids import follows, has_epochs, partition_of, sender_of
-from trilogue.actors.protocol.layout import partition_number
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.protocol.messages import Edit
 from trilogue.actors.protocol.sequencing.placements import IMPORT_SENDER
@@ -81,7 +61,7 @@ class FoldChecker:
         self._report = report
         self.has_omissions = False
         self._gaps: dict[tuple[str, str], UnfoldedGap] = {}  # (session, sender_id or kind) -> the last gap
-        self._newest: dict[str, Fold] = {}
+        self._newest: dict[str, record_format.Fold] = {}
         self._begins: defaultdict[str, dict[int, tuple[int, int, int, str]]] = defaultdict(dict)
         self._last_n: dict[tuple[str, str], int] = {}
         self._runs: dict[tuple[str, str], tuple[int, int]] = {}  # (session, sender_id) -> n and seq of a run that remains
@@ -105,7 +85,7 @@ class FoldChecker:
     def run(self, session: str, sender_id: str, n: int, seq: int) -> None:
         self._runs.setdefault((session, sender_id), (n, seq))
 
-    def fold(self, where: str, fold: Fold) -> None:
+    def fold(self, where: str, fold: record_format.Fold) -> None:
         """Check a fold against the session's earlier folds and runs."""
         session = fold.session
         try:
@@ -122,7 +102,7 @@ class FoldChecker:
         self._begins[session][fold.after_frame] = fold.first_seq, fold.upto_frame, fold.before, where
         self._newest[session] = fold
 
-    def _known_seqs(self, fold: Fold, numbers: FoldedNumbers) -> Iterator[tuple[str, int, int]]:
+    def _known_seqs(self, fold: record_format.Fold, numbers: FoldedNumbers) -> Iterator[tuple[str, int, int]]:
         """Yield (sender_id, n, seq) for some messages that the fold must have."""
         earlier = self._newest.get(fold.session)
         superseded = FoldedNumbers.of(earlier) if earlier is not None and earlier.after_frame == fold.after_frame else None
@@ -227,7 +207,7 @@ class PartitionChecker:
         self._folds = FoldChecker(findings.add)
         self._last_seq: dict[str, int] = {}
         self._last_n: dict[tuple[str, str], int] = {}
-        self._properties: dict[str, Properties] = {}
+        self._properties: dict[str, record_format.Properties] = {}
         self._placed = "", ""  # The frame and the session of the last marker of an import.
         self._keys = KeyChecker(findings, self._folds)
         self._trims = TrimChecker(findings)
@@ -255,14 +235,14 @@ class PartitionChecker:
         for frame in frames:
             with contextlib.suppress(ProtocolError):
                 index = header_of(frame, self._frame_bytes_max).index
-                for record in map(unpack_record, unpack_items(payload_of_records(frame))):
-                    if isinstance(record, LowWatermark | Expiry):
+                for record in map(record_format.unpack_record, record_format.unpack_items(payload_of_records(frame))):
+                    if isinstance(record, record_format.LowWatermark | record_format.Expiry):
                         self._trims.retention_trim(self._where(store, index), index, record)
-                    elif isinstance(record, TrimRecord):
+                    elif isinstance(record, record_format.TrimRecord):
                         self._trims.trim(record)
-                    elif isinstance(record, Run | TrimmedRun):
+                    elif isinstance(record, record_format.Run | TrimmedRun):
                         self._trims.later_run(index, record)
-                    elif isinstance(record, Fold):
+                    elif isinstance(record, record_format.Fold):
                         self._folds.fold(self._where(store, index), record)
 
     def finish(self, end: int) -> None:
@@ -324,7 +304,7 @@ class PartitionChecker:
 
     def _compare(self, index: int) -> None:
         crcs = self._waiting.pop(index)
-        where = f"partition {partition_number(self.partition)} frame {index}"
+        where = f"partition {layout.partition_number(self.partition)} frame {index}"
         if len({crc for crc in crcs.values() if crc is not None}) > 1:
             shown = ", ".join(f"{name} {crc:#010x}" for name, crc in crcs.items() if crc is not None)
             self.findings.add("disagree", where, f"the stores hold different frames: {shown}")
@@ -336,25 +316,25 @@ class PartitionChecker:
     def _read(self, store: str, index: int, frame: bytes, header: Header) -> bool:
         where = self._where(store, index)
         try:
-            items = unpack_items(payload_of_records(frame))
-            records = list(map(unpack_record, items))
+            items = record_format.unpack_items(payload_of_records(frame))
+            records = list(map(record_format.unpack_record, items))
         except ProtocolError as error:
             self.findings.add("record", where, str(error))
             return False
         if is_compacted(frame):  # Its runs may be in other blocks, but each original block had at least one.
             count = len(records)
-            is_whole = count >= header.count or any(isinstance(record, Omitted) for record in records)
+            is_whole = count >= header.count or any(isinstance(record, record_format.Omitted) for record in records)
         else:
             is_whole = (count := len(_decode_raw(payload_of_records(frame)))) == header.count
         if not is_whole:
             self.findings.add("record", where, f"it has {count} records, but its header says {header.count}")
         for record, item in zip(records, items, strict=True):
             self._check_record(where, index, record)
-            if isinstance(record, Run) and (keys := keys_of(item)):
-                self._keys.take(where, record, keys, self._properties.get(record.session, NO_PROPERTIES).after)
+            if isinstance(record, record_format.Run) and (keys := record_format.keys_of(item)):
+                self._keys.take(where, record, keys, self._properties.get(record.session, record_format.NO_PROPERTIES).after)
             elif isinstance(record, TrimmedRun):
                 self._keys.take_gone(record)
-            elif isinstance(record, Alias):
+            elif isinstance(record, record_format.Alias):
                 self._keys.take_alias(where, record, may_lack_key=self._is_gone(record.session, record.seq))
             self._last_stored_at_us = max(self._last_stored_at_us, record.stored_at_us)
         return True
@@ -363,27 +343,27 @@ class PartitionChecker:
         is_missing = self._folds.has_omissions and seq > self._last_seq.get(session, 0)
         return is_missing or self._trims.is_gone(session, seq) or self._folds.is_in_gap(session, seq)
 
-    def _check_record(self, where: str, index: int, record: Record) -> None:
-        if isinstance(record, LowWatermark | Expiry):
+    def _check_record(self, where: str, index: int, record: record_format.Record) -> None:
+        if isinstance(record, record_format.LowWatermark | record_format.Expiry):
             self._trims.retention_trim(where, index, record)
             return
-        if isinstance(record, ClockJumps):
+        if isinstance(record, record_format.ClockJumps):
             self._keys.take_jumps(record, self._last_stored_at_us)
             return
-        if isinstance(record, Omitted):
+        if isinstance(record, record_format.Omitted):
             self._folds.omitted()
-        if isinstance(record, Inherited | Sealed | Omitted):
+        if isinstance(record, record_format.Inherited | record_format.Sealed | record_format.Omitted):
             return
         session = record.session
-        if (partition := partition_of(session, self._partitions)) != partition_number(self.partition):
+        if (partition := ids.partition_of(session, self._partitions)) != layout.partition_number(self.partition):
             self.findings.add("misplaced", where, f"session {session!r} belongs to partition {partition}")
-        if isinstance(record, Revised | Edit):
+        if isinstance(record, record_format.Revised | Edit):
             self._check_revision(where, record)
             return
-        if isinstance(record, Fold):
+        if isinstance(record, record_format.Fold):
             self._folds.fold(where, record)
             return
-        if isinstance(record, TrimRecord):
+        if isinstance(record, record_format.TrimRecord):
             last_seq = self._last_seq.get(session, 0)
             if record.before > last_seq + 1:
                 text = f"session {session!r} is trimmed below {record.before}, but its last seq is {last_seq}"
@@ -392,10 +372,10 @@ class PartitionChecker:
             return
         self._check_numbered(where, index, record)
 
-    def _check_numbered(self, where: str, index: int, record: Numbered) -> None:
+    def _check_numbered(self, where: str, index: int, record: record_format.Numbered) -> None:
         session = record.session
-        if isinstance(record, Run | TrimmedRun):
-            count, first_n = len(record.bodies) if isinstance(record, Run) else record.messages, record.first_n
+        if isinstance(record, record_format.Run | TrimmedRun):
+            count, first_n = len(record.bodies) if isinstance(record, record_format.Run) else record.messages, record.first_n
             last_seq = self._last_seq.get(session, 0)
             if record.first_seq != last_seq + 1:
                 text = f"session {session!r}: seq {record.first_seq} after {last_seq}"
@@ -405,7 +385,7 @@ class PartitionChecker:
                     self.findings.add("seq-duplicate", where, text)
             self._folds.run(session, record.sender_id, first_n, record.first_seq)
             self._last_seq[session] = max(last_seq, record.first_seq + count - 1)
-            if self._properties.get(session, NO_PROPERTIES).closed:
+            if self._properties.get(session, record_format.NO_PROPERTIES).closed:
                 text = f"session {session!r}: seq {record.first_seq} after it was closed"
                 self._folds.gap(session, "", UnfoldedGap("closed", where, text))  # Its deletion may be folded.
             if isinstance(record, TrimmedRun):
@@ -416,15 +396,15 @@ class PartitionChecker:
         else:
             count, first_n = 1, record.n
             self._last_seq.setdefault(session, 0)
-            if isinstance(record, Alias):
+            if isinstance(record, record_format.Alias):
                 self.findings.aliases += 1
             else:
                 self.findings.skips += 1
-        if has_epochs(record.sender_id) and sender_of(record.sender_id) == IMPORT_SENDER:
+        if ids.has_epochs(record.sender_id) and ids.sender_of(record.sender_id) == IMPORT_SENDER:
             self._placed = where, session
         key = (session, record.sender_id)
         last_n = self._last_n.get(key, 0)
-        if not follows(record.sender_id, last_n, first_n):
+        if not ids.follows(record.sender_id, last_n, first_n):
             text = f"sender {record.sender_id!r} in {session!r}: n {first_n} after {last_n}"
             if first_n > last_n:
                 self._folds.gap(session, record.sender_id, UnfoldedGap("n-gap", where, text, last_n=first_n - 1))
@@ -432,14 +412,14 @@ class PartitionChecker:
                 self.findings.add("n-duplicate", where, text)
         self._last_n[key] = max(last_n, first_n + count - 1)
 
-    def _check_revision(self, where: str, record: Revised | Edit) -> None:
-        session, before = record.session, self._properties.get(record.session, NO_PROPERTIES).revision
-        if isinstance(record, Revised):
+    def _check_revision(self, where: str, record: record_format.Revised | Edit) -> None:
+        session, before = record.session, self._properties.get(record.session, record_format.NO_PROPERTIES).revision
+        if isinstance(record, record_format.Revised):
             self._properties[session] = record.properties
         elif record.seq > self._last_seq.get(session, 0):
             text = f"session {session!r}: seq {record.seq} is edited before it exists"
             self._folds.gap(session, "", UnfoldedGap("revision", where, text, before=record.seq + 1))
-        revision = record.properties.revision if isinstance(record, Revised) else record.revision
+        revision = record.properties.revision if isinstance(record, record_format.Revised) else record.revision
         text = f"session {session!r}: revision {revision} after {before}"
         if revision > before + 1 and self._placed != (where, session):
             self._folds.gap(session, "", UnfoldedGap("revision", where, text))
@@ -447,7 +427,7 @@ class PartitionChecker:
             self.findings.add("revision", where, text)
 
     def _where(self, store: str, index: int) -> str:
-        return f"{store} partition {partition_number(self.partition)} frame {index}"
+        return f"{store} partition {layout.partition_number(self.partition)} frame {index}"
 
 
 class TrimChecker:
@@ -464,16 +444,16 @@ class TrimChecker:
         # session -> the messages after its last deleted run: (the frame of the first one, the seq of the last one)
         self._later: dict[str, tuple[int, int]] = {}
 
-    def retention_trim(self, where: str, index: int, record: LowWatermark | Expiry) -> None:
+    def retention_trim(self, where: str, index: int, record: record_format.LowWatermark | record_format.Expiry) -> None:
         """Record a retention trim of the messages in earlier frames."""
-        if isinstance(record, Expiry):
+        if isinstance(record, record_format.Expiry):
             upto, self._watermarks = max((rule.upto for rule in record.rules), default=0), self._watermarks.raised(record.rules)
         else:
             upto, self._watermarks = record.upto, self._watermarks._replace(floor=max(self._watermarks.floor, record.upto))
         if upto >= index:
             self.findings.add("trim", where, f"it trims up to frame {upto}, which is not an earlier frame")
 
-    def trim(self, record: TrimRecord) -> None:
+    def trim(self, record: record_format.TrimRecord) -> None:
         """Record a trim of one session's messages below `record.before`."""
         self._before[record.session] = max(record.before, self._before.get(record.session, 0))
 
@@ -482,10 +462,10 @@ class TrimChecker:
         self._gone[record.session] = where, index, record.first_seq + record.messages - 1
         self._later.pop(record.session, None)
 
-    def later_run(self, index: int, record: Run | TrimmedRun) -> None:
+    def later_run(self, index: int, record: record_format.Run | TrimmedRun) -> None:
         """Record a run if its session has an earlier deleted run. These runs are needed to check a `last:N` retention rule."""
         if (session := record.session) in self._gone:
-            count = len(record.bodies) if isinstance(record, Run) else record.messages
+            count = len(record.bodies) if isinstance(record, record_format.Run) else record.messages
             first_index, _ = self._later.get(session, (index, 0))
             self._later[session] = first_index, record.first_seq + count - 1
 
@@ -529,7 +509,7 @@ class KeyChecker:
         # (session, seq) -> (key, stored_at_us, digest), oldest first
         self._keyed: dict[tuple[str, int], tuple[str, int, bytes]] = {}
 
-    def take(self, where: str, run: Run, keys: list[str | None], deleted_upto: int = 0) -> None:
+    def take(self, where: str, run: record_format.Run, keys: list[str | None], deleted_upto: int = 0) -> None:
         """Record the keys of a run's messages, and report duplicates. The keys of the seqs up to `deleted_upto` are free."""
         self._forget(run.stored_at_us)
         for k, key in enumerate(keys):
@@ -549,13 +529,13 @@ class KeyChecker:
             self._seqs[record.session, key] = record.first_seq + k
             self._keyed[record.session, record.first_seq + k] = key, record.stored_at_us, digest
 
-    def take_jumps(self, record: ClockJumps, previous_us: int) -> None:
+    def take_jumps(self, record: record_format.ClockJumps, previous_us: int) -> None:
         """Use the record's clock jumps from now on for the ages of keys. `previous_us` is the time of the record before it."""
         self._forget(previous_us)  # A jump in the past makes old keys valid again, but the stores may have dropped them.
         self._jumps = record.jumps
         self._unsure_until_us = record.stored_at_us + self._lifetime_us
 
-    def take_alias(self, where: str, alias: Alias, *, may_lack_key: bool) -> None:
+    def take_alias(self, where: str, alias: record_format.Alias, *, may_lack_key: bool) -> None:
         """Check that an `Alias` (a deduplicated send) refers to a message with an unexpired key and the same body.
 
         With `may_lack_key`, that message is trimmed, so compaction may have removed its key.

@@ -21,8 +21,7 @@ from trilogue.actors.protocol.format.compacted_frame import header_of
 from trilogue.actors.protocol.layout import generation_of, partition_number
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.store.contents import StoreContents
-from trilogue.cluster.config.placement import own_directory
-from trilogue.cluster.config.settings import redis_credentials
+from trilogue.cluster.config import placement, settings
 from trilogue.cluster.files import ClusterRecord, read_record, store_names
 from trilogue.cluster.running.outside_stores import refuse_copy
 from trilogue.cluster.terminal import Bars, shell_command_line
@@ -124,10 +123,10 @@ def _open_medium(data: Path, record: ClusterRecord, name: str, opened: ExitStack
         directory = data / name
         if locks and directory.is_dir():
             opened.callback(try_lock(directory, allow_tmpfs=True).release)
-        medium = RedisMedium(parse_redis_url(url), redis_credentials(), directory, record.cluster, name)
+        medium = RedisMedium(parse_redis_url(url), settings.redis_credentials(), directory, record.cluster, name)
         opened.callback(medium.close)
         return medium
-    directory = Path(own_directory(record, name, data))
+    directory = Path(placement.own_directory(record, name, data))
     try:
         is_folder = stat.S_ISDIR(directory.stat().st_mode)  # `is_dir` would take an unreachable store for an absent one.
     except FileNotFoundError, NotADirectoryError:

@@ -21,26 +21,9 @@ import msgpack
 from trilogue.actors.protocol import errors
 from trilogue.actors.protocol.errors import CallFailed, CallTimeout, InvalidArguments, NoResult, TrilogueError, UsageError
 from trilogue.actors.protocol.format import handler_sessions
-from trilogue.actors.protocol.format.handler_sessions import CANCELLED_TYPE
+from trilogue.values import exceptions
 from trilogue.values.class_changes.classes import name_of
-from trilogue.values.exceptions import (
-    SUBCLASSES_CACHED_MAX,
-    any_codec,
-    args_of,
-    bare_instance,
-    classes_for,
-    fields_of,
-    lineage_of,
-    loaded_classes,
-    members_of,
-    packed_args,
-    packed_fields,
-    packed_objects,
-    printable_subclass,
-    restore_fields,
-    text_of,
-    unpacked_args,
-)
+from trilogue.values.exceptions import any_codec, bare_instance, packed_args, packed_objects, printable_subclass
 from trilogue.values.value_format import BadValue, Memory, split
 
 VALUE: Final = b"\x00"
@@ -131,25 +114,25 @@ def describe_error(error: BaseException, depth: int = 0, members_bytes_max: int 
         type_name, classes = inner.type_name, _without(inner.classes, (*_ABOUT_OWN_CALL, UsageError))
     else:
         hidden = (*_ABOUT_OWN_CALL, InvalidArguments) if is_unsent(error) else _ABOUT_OWN_CALL
-        type_name, classes = type(error).__name__, _without(lineage_of(error), hidden)
-    message = text_of(error, MESSAGE_CHARACTERS_MAX)
-    is_plain = [one if type(one) is str else None for one in args_of(error)] == [message]
-    if inner is not None and type_name == CANCELLED_TYPE:
+        type_name, classes = type(error).__name__, _without(exceptions.lineage_of(error), hidden)
+    message = exceptions.text_of(error, MESSAGE_CHARACTERS_MAX)
+    is_plain = [one if type(one) is str else None for one in exceptions.args_of(error)] == [message]
+    if inner is not None and type_name == handler_sessions.CANCELLED_TYPE:
         type_name, message = CallFailed.__name__, f"the method has awaited another call, which was cancelled ({message})"
     attributes, fields = _attributes(error)
     group = None
     if isinstance(error, BaseExceptionGroup) and depth < _GROUP_DEPTH_MAX:
         outcomes: list[bytes] = []
-        for member in members_of(error):
+        for member in exceptions.members_of(error):
             if (left_bytes := members_bytes_max - sum(map(len, outcomes))) > 0:
                 outcomes.append(describe_error(member, depth + 1, left_bytes).to_outcome())
-        group = [text_of(error.message, MESSAGE_CHARACTERS_MAX), outcomes]
+        group = [exceptions.text_of(error.message, MESSAGE_CHARACTERS_MAX), outcomes]
     return Failure(type_name, message, "", classes, attributes, None if is_plain else packed_args(error), fields or None, group)
 
 
 def _attributes(error: BaseException) -> tuple[bytes, dict[str, bytes]]:
     """Return `Failure.attributes` and `Failure.fields`. A private attribute is kept only if a property has its name."""
-    found = {name: one for name, one in fields_of(error).items() if name not in _OWN_FIELDS}
+    found = {name: one for name, one in exceptions.fields_of(error).items() if name not in _OWN_FIELDS}
     attributes: dict[str, Any] = {}
     others: dict[str, Any] = {}
     for name, value in found.items():
@@ -163,7 +146,7 @@ def _attributes(error: BaseException) -> tuple[bytes, dict[str, bytes]]:
                 if len(any_codec().dump({**attributes, name: value})) <= ATTRIBUTES_BYTES_MAX:
                     attributes[name] = value
     fields: dict[str, bytes] = {}
-    for name, packed in packed_fields(others).items():
+    for name, packed in exceptions.packed_fields(others).items():
         if sum(map(len, fields.values())) + len(packed) <= ATTRIBUTES_BYTES_MAX:
             fields[name] = packed
     fields |= packed_objects({name: one for name, one in found.items() if name in others or not name.startswith("_")})
@@ -172,7 +155,7 @@ def _attributes(error: BaseException) -> tuple[bytes, dict[str, bytes]]:
 
 def _without(classes: list[str], hidden: tuple[type, ...]) -> list[str]:
     """Remove the hidden classes and their subclasses from a lineage."""
-    removed = {name for name in classes if any(issubclass(cls, hidden) for cls in loaded_classes([name]))}
+    removed = {name for name in classes if any(issubclass(cls, hidden) for cls in exceptions.loaded_classes([name]))}
     if name_of(errors.CallTimeout) in removed:
         removed |= {name_of(TimeoutError), name_of(OSError)}
     return [name for name in classes if name not in removed]
@@ -194,11 +177,11 @@ def error_of_failure(failure: Failure, *, is_replayed: bool = False) -> CallFail
     It also inherits from the original exception's class. If that class is not loaded, its nearest loaded base class is used.
     For `is_replayed`, see `classes_for`.
     """
-    args = unpacked_args(failure.args, failure.message)
+    args = exceptions.unpacked_args(failure.args, failure.message)
     failures = map(failure_in, failure.group[1] if failure.group else ())
     members = [error_of_failure(one, is_replayed=is_replayed) for one in failures if one]
     error: Any = None
-    for original in (*classes_for(_inherited(failure), is_replayed=is_replayed), CallFailed):
+    for original in (*exceptions.classes_for(_inherited(failure), is_replayed=is_replayed), CallFailed):
         is_group = issubclass(original, BaseExceptionGroup)
         if not issubclass(original, _NEVER_INHERITED) and (members or not is_group):
             with contextlib.suppress(Exception):  # The class cannot be subclassed.
@@ -207,7 +190,7 @@ def error_of_failure(failure: Failure, *, is_replayed: bool = False) -> CallFail
                 break
     if failure.attributes:
         vars(error).update(_loaded_attributes(failure.attributes))
-    restore_fields(error, failure.fields or {})
+    exceptions.restore_fields(error, failure.fields or {})
     vars(error).update(type_name=failure.type_name, message=failure.message, traceback=failure.traceback, _failure=failure)
     vars(error).setdefault("resumed_as", None)
     if failure.traceback:
@@ -234,7 +217,7 @@ def _loaded_attributes(packed: bytes) -> dict[str, Any]:
     return attributes
 
 
-@lru_cache(SUBCLASSES_CACHED_MAX)
+@lru_cache(exceptions.SUBCLASSES_CACHED_MAX)
 def _combined(original: Any) -> Any:
     """Return a subclass of both `CallFailed` and `original`."""
     bases = (original,) if issubclass(original, CallFailed) else (CallFailed, original)

@@ -19,22 +19,11 @@ from trilogue.commits.calls.continuations import Continuation, continuation_of, 
 from trilogue.commits.calls.large_values import ref_of_call
 from trilogue.commits.calls.outcomes import JSON
 from trilogue.commits.calls.schedules import NAME_CHARACTERS_MAX, UNSET, schedule_of
+from trilogue.values import value_format
 from trilogue.values.class_changes.names import BITS, MEMBER, is_root_model, spellings_in
 from trilogue.values.collections.references import DURABLE_CLASSES, State, unpack_state
 from trilogue.values.libraries.arrays import OBJECTS, as_lists, is_of_objects, load_array, load_objects, shortened
-from trilogue.values.value_format import (
-    ARRAY,
-    DECLARED,
-    INPUT,
-    MARKED_STARTS,
-    MASK,
-    TABLE,
-    Mark,
-    masked,
-    masked_json,
-    pack_exact,
-    split,
-)
+from trilogue.values.value_format import Mark, masked_json
 
 WHOLE_ARRAY_BYTES_MAX: Final = 4 << 10
 _NO_MARK: Final[Mark] = (None, None, None)
@@ -62,8 +51,8 @@ def readable(packed: State, *, shortens: bool = False, names_members: bool = Fal
 
 
 def may_shorten(packed: bytes) -> bool:
-    mark = pack_exact(split(packed)[1]) if packed[:1] in MARKED_STARTS else b""
-    return pack_exact(ARRAY) in mark or pack_exact(TABLE) in mark
+    mark = value_format.pack_exact(value_format.split(packed)[1]) if packed[:1] in value_format.MARKED_STARTS else b""
+    return value_format.pack_exact(value_format.ARRAY) in mark or value_format.pack_exact(value_format.TABLE) in mark
 
 
 def result_json(outcome: bytes) -> bytes:
@@ -148,8 +137,8 @@ def duration_text(seconds: float) -> str:
 
 def _readable(data: Any, mark: Mark, style: _Style) -> Any:
     tag, detail, marks = mark or _NO_MARK
-    if mark and (data := masked(data, mark)) is MASK:
-        return MASK
+    if mark and (data := value_format.masked(data, mark)) is value_format.MASK:
+        return value_format.MASK
     kind = type(data)
     if style.names_members and (name := _member_name(detail)):
         return f"{name} ({json.dumps(_readable(data, None, style), ensure_ascii=False)})"
@@ -159,19 +148,19 @@ def _readable(data: Any, mark: Mark, style: _Style) -> Any:
     if kind in DURABLE_CLASSES:
         items, detail, marks = data._inlined()
         return _readable(items, (None, detail, marks), style)
-    if tag == ARRAY and is_of_objects(detail):
+    if tag == value_format.ARRAY and is_of_objects(detail):
         shape = detail[1]
         lists = load_objects(_items(data[: math.prod(shape)], marks, style), [OBJECTS, shape]).tolist()
-        return shortened(lists) if style.shortens and len(pack_exact(lists)) > WHOLE_ARRAY_BYTES_MAX else lists
-    if tag == ARRAY:
+        return shortened(lists) if style.shortens and len(value_format.pack_exact(lists)) > WHOLE_ARRAY_BYTES_MAX else lists
+    if tag == value_format.ARRAY:
         convert = shortened if style.shortens and len(data) > WHOLE_ARRAY_BYTES_MAX else as_lists
         return _readable(convert(load_array(data, detail)), None, style)
-    if tag == TABLE:
+    if tag == value_format.TABLE:
         from trilogue.values.tables.rows import stored_rows
 
         return stored_rows(data, detail, lambda part: _readable(part[0], part[1], style), style.shortens)
-    if tag in (DECLARED, INPUT):
-        return _readable(data, detail[1] if tag == DECLARED else detail, style)
+    if tag in (value_format.DECLARED, value_format.INPUT):
+        return _readable(data, detail[1] if tag == value_format.DECLARED else detail, style)
     if is_root_model(data, marks):
         return _readable(data, marks["root"], style)
     if kind is list and type(detail) is dict and "pairs" in detail:

@@ -10,15 +10,8 @@ from operator import eq
 from typing import Final
 
 from trilogue.actors.protocol.errors import UsageError
-from trilogue.commits.calls.call_messages import (
-    SEND,
-    CallMessage,
-    cause_of,
-    digest_of_arguments,
-    party_of_timer,
-    setting_of_timer,
-    unpack_call,
-)
+from trilogue.commits.calls import call_messages
+from trilogue.commits.calls.call_messages import SEND, CallMessage
 
 RUNS_MAX: Final = 128
 _DROPPED: Final = 0
@@ -46,12 +39,12 @@ def with_run(runs: PastRuns, timer: str, due_us: int, body: bytes) -> PastRuns:
     """Return the runs after this timer's event has ended."""
     if ":" not in timer or "\t" in timer or timer.startswith("!"):
         return runs
-    if (call := unpack_call(body)) is None or call.kind != SEND or party_of_timer(body) is None:
+    if (call := call_messages.unpack_call(body)) is None or call.kind != SEND or call_messages.party_of_timer(body) is None:
         return runs
-    setting = setting_of_timer(body)
+    setting = call_messages.setting_of_timer(body)
     if not (at_us := setting.time_us if setting.cause else due_us) or type(at_us) is not int:
         return runs
-    kept = {**runs, cause_of(timer): [at_us, _digest_of(call)]}
+    kept = {**runs, call_messages.cause_of(timer): [at_us, _digest_of(call)]}
     dropped_us, *_ = kept.pop(_DROPPED, [0])
     if len(kept) > RUNS_MAX:
         dropped_us = max(dropped_us, kept.pop(min(kept, key=lambda name: kept[name][0]))[0])
@@ -60,7 +53,7 @@ def with_run(runs: PastRuns, timer: str, due_us: int, body: bytes) -> PastRuns:
 
 def has_run(runs: PastRuns, timer: str, call: CallMessage, at_us: int) -> bool:
     """Return whether the timer has run with this time and these arguments. Raises `UsageError` if that is forgotten."""
-    if (run := runs.get(cause_of(timer))) is not None:
+    if (run := runs.get(call_messages.cause_of(timer))) is not None:
         return [*run] == [at_us, _digest_of(call)]
     if at_us <= runs.get(_DROPPED, [0])[0]:
         raise UsageError(
@@ -71,4 +64,4 @@ def has_run(runs: PastRuns, timer: str, call: CallMessage, at_us: int) -> bool:
 
 
 def _digest_of(call: CallMessage) -> int:
-    return int.from_bytes(digest_of_arguments(call.arguments))
+    return int.from_bytes(call_messages.digest_of_arguments(call.arguments))

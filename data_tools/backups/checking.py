@@ -10,16 +10,8 @@ from trilogue.cluster.files import time_of
 from trilogue.cluster.restoring import FOLDER
 from trilogue.cluster.terminal import Bars
 from trilogue.cluster.verify.log_checker import Findings, PartitionChecker
+from trilogue.data_tools.backups import manifest as manifests
 from trilogue.data_tools.backups.destination import unexpired
-from trilogue.data_tools.backups.manifest import (
-    BackupManifest,
-    Piece,
-    bad_copies,
-    bad_pieces,
-    manifests_in,
-    read_manifest,
-    read_piece,
-)
 from trilogue.data_tools.backups.places import BackupPlace
 
 THE_BACKUP: Final = "the backup"
@@ -36,10 +28,10 @@ def verify_backup(place: BackupPlace, bars: Bars) -> dict[str, Any]:
     findings = check.findings
     facts = {"cluster": "", "data": place.name, "partitions": 0, "stores": [FOLDER], "backup": ""}
     snapshots = []
-    paths = manifests_in(check.files)
+    paths = manifests.manifests_in(check.files)
     for number, path in enumerate(paths or [""]):
         try:
-            manifest = read_manifest(place, path)
+            manifest = manifests.read_manifest(place, path)
         except Corrupt as error:
             findings.add("damaged", THE_BACKUP, str(error))
             continue
@@ -64,11 +56,11 @@ class _BackupCheck:
         self._bars = bars
         self._is_sound: dict[str, bool] = {}  # by the path of a piece
 
-    def newest(self, manifest: BackupManifest) -> None:
+    def newest(self, manifest: manifests.BackupManifest) -> None:
         """Check the copies, the list of earlier snapshots, and each log up to its first bad piece."""
         if manifest.doubt:
             self.findings.add("doubtful", THE_BACKUP, manifest.doubt)
-        for path, problem in bad_copies(self._place, manifest):
+        for path, problem in manifests.bad_copies(self._place, manifest):
             self._add(path, problem)
         # A run removes the expired snapshots before it writes its manifest.
         for snapshot in unexpired(manifest.earlier, manifest.keep_s, manifest.made_ms, int(1000 * time.time())):
@@ -88,7 +80,7 @@ class _BackupCheck:
             else:
                 checker.finish(log.end.frame)
 
-    def is_whole(self, manifest: BackupManifest) -> bool:
+    def is_whole(self, manifest: manifests.BackupManifest) -> bool:
         """Check the pieces that have not been read yet, and return whether the snapshot can be restored."""
         self._check_sizes(manifest)
         for piece in manifest.pieces:
@@ -96,16 +88,16 @@ class _BackupCheck:
                 self._read(piece)
         return all(self._is_sound[piece.path] for piece in manifest.pieces)
 
-    def _check_sizes(self, manifest: BackupManifest) -> None:
-        for path, problem in bad_pieces(manifest, self.files):
+    def _check_sizes(self, manifest: manifests.BackupManifest) -> None:
+        for path, problem in manifests.bad_pieces(manifest, self.files):
             if path not in self._is_sound:
                 self._is_sound[path] = False
                 self._add(path, problem)
 
-    def _read(self, piece: Piece) -> list[bytes] | None:
+    def _read(self, piece: manifests.Piece) -> list[bytes] | None:
         if self._is_sound.setdefault(piece.path, True):
             try:
-                return read_piece(self._place, piece)
+                return manifests.read_piece(self._place, piece)
             except Corrupt as error:
                 self._is_sound[piece.path] = False
                 self.findings.add("damaged", THE_BACKUP, str(error))

@@ -31,17 +31,7 @@ from trilogue.cluster.files import APPS, PRIVATE_FILES, RECORD, TOKEN, ClusterRe
 from trilogue.cluster.restoring import BUILT, backed_up_cluster
 from trilogue.cluster.terminal import size
 from trilogue.data_tools.backups import manifest as names
-from trilogue.data_tools.backups.manifest import (
-    FOREVER_S,
-    BackupManifest,
-    ChainEnd,
-    KeptSnapshot,
-    Piece,
-    checksum,
-    is_backup,
-    read_manifest,
-    run_of,
-)
+from trilogue.data_tools.backups.manifest import BackupManifest, ChainEnd, KeptSnapshot, Piece, run_of
 from trilogue.data_tools.backups.places import BackupPlace, read_file
 from trilogue.data_tools.backups.unpacking import OF_A_REFUSED_START
 
@@ -52,7 +42,7 @@ SNAPSHOTS_MAX: Final = 2_500
 def period_s(asked_s: int | None, previous: BackupManifest | None) -> int:
     if asked_s is not None:
         return asked_s
-    return previous.keep_s if previous is not None and previous.keep_s else FOREVER_S
+    return previous.keep_s if previous is not None and previous.keep_s else names.FOREVER_S
 
 
 def as_earlier(path: str, manifest: BackupManifest, shared: Collection[str], held_until_ms: int = 0) -> list[KeptSnapshot]:
@@ -107,7 +97,7 @@ def kept_snapshots(
 ) -> tuple[KeptSnapshot, ...]:
     """Return the snapshots that stay, with the pieces that they need. A snapshot whose manifest is not in `files` is gone."""
     present = [snapshot for snapshot in snapshots if snapshot.manifest in files]
-    if keep_s < FOREVER_S:
+    if keep_s < names.FOREVER_S:
         present = _thinned(unexpired(present, keep_s, now_ms, now_ms), now_ms, snapshots_max)
     staying = {snapshot.manifest for snapshot in present}
     kept: list[KeptSnapshot] = []
@@ -161,7 +151,7 @@ class Destination:
     def _check_ownership(self) -> None:
         name = self.place.name
         present = [path for path in self.files if not _is_temporary(path)]
-        if present and (BUILT in present or not is_backup(self.place, self.files)):
+        if present and (BUILT in present or not names.is_backup(self.place, self.files)):
             what = "a system's data, or a backup without a manifest" if RECORD in present else min(present)
             raise DirectoryInUse(f"{name} is not empty: it holds {what}, and a backup needs a place of its own")
         if foreign := [path for path in present if not (run_of(path) or path in _OWN or path in OF_A_REFUSED_START)]:
@@ -177,7 +167,7 @@ class Destination:
         if not (path := names.newest_manifest(self.files)):
             return None
         try:
-            previous = read_manifest(self.place, path)
+            previous = names.read_manifest(self.place, path)
         except Corrupt as error:
             self.files = self.place.files()
             if names.newest_manifest(self.files) != path:  # A concurrent run has replaced it.
@@ -205,7 +195,7 @@ class Destination:
 
     def add_piece(self, log: int, content: bytes, end: ChainEnd, replaced: Piece | None = None) -> Piece:
         """Write a piece, unless it equals the one that it replaces, or one that an unfinished run has left."""
-        digest = checksum(content)
+        digest = names.checksum(content)
         if replaced is not None and replaced.sha256 == digest:
             if not self.has(replaced) and self._fits(content):
                 self._write(replaced.path, content)  # With the same name, it repairs the earlier snapshots too.
@@ -238,7 +228,7 @@ class Destination:
             self._write(path, copies[path])
             found[path] = copies[path]
         if self._is_locked:  # Otherwise a concurrent run may replace the copies. A restore never uses them.
-            checksums = {path: sorted({checksum(copies[path]), checksum(found[path] or b"")}) for path in copies}
+            checksums = {path: sorted({names.checksum(copies[path]), names.checksum(found[path] or b"")}) for path in copies}
             manifest = manifest._replace(copies=checksums)
             for path in IGNORE_FILES:
                 if path not in self.files:

@@ -6,7 +6,6 @@ from typing import Any
 from trilogue.actors.protocol.errors import Corrupt, DirectoryUnusable, UsageError
 from trilogue.actors.runtime import system_calls
 from trilogue.actors.runtime.private_files import private
-from trilogue.actors.runtime.system_calls import sync_path
 from trilogue.cluster.files import APPS, RECORD, TOKEN, make_directory, read_record
 from trilogue.cluster.restoring import FOLDER
 from trilogue.cluster.terminal import Bars, shell_command_line
@@ -54,8 +53,8 @@ def copy(place: BackupPlace, files: dict[str, int], data: Path, bars: Bars) -> N
         _copy_file(place, path, data)
         done += files[path]
         bars.advance("restoring", done, total)
-    sync_path(data / FOLDER)
-    sync_path(data)
+    system_calls.sync_path(data / FOLDER)
+    system_calls.sync_path(data)
     if not record.unmigrated:  # Otherwise the migration checks the frames.
         report = verify_down(data, bars)
         problems = [f"{one['where']}: {one['text']}" for one in report["problems"] if one["kind"] != "lost"]

@@ -15,8 +15,7 @@ from typing import TYPE_CHECKING, Final
 from trilogue.actors.protocol.errors import DirectoryUnusable
 from trilogue.cluster.files import locked, make_directory, write_whole
 from trilogue.cluster.restoring import FOLDER
-from trilogue.data_tools.external_files.destinations import local_path
-from trilogue.data_tools.external_files.urls import without_secrets
+from trilogue.data_tools.external_files import destinations, urls
 
 if TYPE_CHECKING:
     from trilogue.data_tools.external_files.file_trees import FileTree
@@ -115,7 +114,7 @@ class RemotePlace:
         except expected:
             raise
         except (OSError, ArrowException) as error:
-            raise DirectoryUnusable(f"cannot {action} {self.name}: {without_secrets(str(error), self._url)}") from None
+            raise DirectoryUnusable(f"cannot {action} {self.name}: {urls.without_secrets(str(error), self._url)}") from None
 
 
 type BackupPlace = Directory | RemotePlace
@@ -123,7 +122,7 @@ type BackupPlace = Directory | RemotePlace
 
 def open_place(where: str) -> BackupPlace:
     """Return the place that a directory's name or a URL names. Raises `UsageError`."""
-    if (path := local_path(where)) is not None:
+    if (path := destinations.local_path(where)) is not None:
         return Directory(path)
     from trilogue.data_tools.external_files.file_trees import FileTree  # pyarrow is slow to import.
 

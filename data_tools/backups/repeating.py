@@ -19,52 +19,15 @@ from dataclasses import dataclass, field
 from itertools import chain
 from typing import Any, Final, NamedTuple
 
+from trilogue.actors.protocol.format import grants, handler_sessions
+from trilogue.actors.protocol.format import records as record_format
 from trilogue.actors.protocol.format.compacted_frame import compact_frame, header_of, items_of, last_stored
 from trilogue.actors.protocol.format.folds import FoldedNumbers
 from trilogue.actors.protocol.format.frames import ANY_FRAME_BYTES, encode_frame
-from trilogue.actors.protocol.format.grants import (
-    GRANTS,
-    Grant,
-    GrantTable,
-    change_bodies,
-    changes_in,
-    common_part,
-    is_ending,
-    shown,
-)
-from trilogue.actors.protocol.format.handler_sessions import (
-    COMMITS,
-    RESULTS,
-    STATES,
-    VALUES,
-    described_by,
-    plain_name,
-    values_of,
-)
+from trilogue.actors.protocol.format.grants import Grant, GrantTable, change_bodies, shown
+from trilogue.actors.protocol.format.handler_sessions import COMMITS, RESULTS, STATES, described_by
 from trilogue.actors.protocol.format.marks import EPOCH_STEP, SET_BACK_EPOCH
-from trilogue.actors.protocol.format.records import (
-    BODIES,
-    CLEARED,
-    EDIT,
-    FIRST_SEQ,
-    FOLD,
-    GONE,
-    KEYED,
-    KIND,
-    REVISED,
-    RUN,
-    SENDER_ID,
-    SESSION,
-    SKIP,
-    STORED_AT_US,
-    TRIM,
-    Fold,
-    Properties,
-    Revised,
-    TrimmedRun,
-    TrimRecord,
-    pack_records,
-)
+from trilogue.actors.protocol.format.records import EDIT, FOLD, KIND, RUN, SESSION, Fold, TrimmedRun
 from trilogue.actors.protocol.ids import HIDDEN, OUTBOX_ID_HEX_DIGITS, POSITIONS, RELAYED, RESERVED, sender_id_of, sender_of
 from trilogue.actors.protocol.layout import Layout
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
@@ -77,7 +40,7 @@ from trilogue.commits.commit_codec import pack_commit
 from trilogue.data_tools.backups.manifest import ChainEnd, LogCopy
 from trilogue.data_tools.portions import in_portions
 
-RUNS: Final = RUN, KEYED, GONE
+RUNS: Final = RUN, record_format.KEYED, record_format.GONE
 _OPERATOR: Final = sender_of(forgetter_id(0))
 
 
@@ -87,12 +50,12 @@ def group_of(name: str) -> str:
 
 
 def seqs_of(run: list[Any]) -> range:
-    messages = TrimmedRun._make(run).messages if run[KIND] == GONE else len(run[BODIES])
-    return range(run[FIRST_SEQ], run[FIRST_SEQ] + messages)
+    messages = TrimmedRun._make(run).messages if run[KIND] == record_format.GONE else len(run[record_format.BODIES])
+    return range(run[record_format.FIRST_SEQ], run[record_format.FIRST_SEQ] + messages)
 
 
-def properties_of(revised: list[Any]) -> Properties:
-    return Properties._make(Revised._make(revised).properties)
+def properties_of(revised: list[Any]) -> record_format.Properties:
+    return record_format.Properties._make(record_format.Revised._make(revised).properties)
 
 
 def among(seqs: range, wanted: dict[int, Any]) -> list[int]:
@@ -109,13 +72,13 @@ class StoredGrants:
         self._messages: dict[int, tuple[int, bytes]] = {}  # {seq: (its time, its body)}
 
     def take(self, item: list[Any]) -> None:
-        if item[KIND] in (RUN, KEYED):
-            self.last_us = max(self.last_us, item[STORED_AT_US])
-            for seq, body in zip(seqs_of(item), item[BODIES], strict=True):
+        if item[KIND] in (RUN, record_format.KEYED):
+            self.last_us = max(self.last_us, item[record_format.STORED_AT_US])
+            for seq, body in zip(seqs_of(item), item[record_format.BODIES], strict=True):
                 if seq > self._trimmed and type(body) is bytes:
-                    self._messages[seq] = item[STORED_AT_US], body
-        elif item[KIND] in (TRIM, FOLD):
-            trim = (TrimRecord if item[KIND] == TRIM else Fold)._make(item)
+                    self._messages[seq] = item[record_format.STORED_AT_US], body
+        elif item[KIND] in (record_format.TRIM, FOLD):
+            trim = (record_format.TrimRecord if item[KIND] == record_format.TRIM else Fold)._make(item)
             self.last_us = max(self.last_us, trim.stored_at_us)
             self._trimmed = max(self._trimmed, trim.before - 1)
             self._messages = {seq: message for seq, message in self._messages.items() if seq > self._trimmed}
@@ -124,20 +87,20 @@ class StoredGrants:
         """Return the member's grants. Without endings, they include those of deleted sessions, unless compacted since."""
         table = GrantTable(self._trimmed)
         for _, (_, body) in sorted(self._messages.items()):
-            if with_endings or not is_ending(body):
+            if with_endings or not grants.is_ending(body):
                 table.take(body)
         return table.levels
 
     def taken_from(self, earlier: StoredGrants) -> dict[str, Grant | None]:
         """Return the changes that have revoked, lowered or shortened grants since an earlier snapshot."""
         levels = self.levels(with_endings=False)
-        since = [body for at_us, body in self._messages.values() if at_us > earlier.last_us and not is_ending(body)]
-        changed = {session for body in since for session in changes_in(body)}
+        since = [body for at_us, body in self._messages.values() if at_us > earlier.last_us and not grants.is_ending(body)]
+        changed = {session for body in since for session in grants.changes_in(body)}
         is_compacted = self._trimmed > 0 and self.last_us > earlier.last_us  # Then only its absence shows a revocation.
         return {
             session: left
             for session, level in earlier.levels().items()
-            if (left := common_part(levels.get(session), level)) != level and (is_compacted or session in changed)
+            if (left := grants.common_part(levels.get(session), level)) != level and (is_compacted or session in changed)
         }
 
 
@@ -163,10 +126,10 @@ class LaterRemovals:
 
         The group None stands for `Client.forget`.
         """
-        sessions = {plain_name(session): session for session in self.deleted}
+        sessions = {handler_sessions.plain_name(session): session for session in self.deleted}
         found: dict[tuple[str, str | None], int] = {}
         for name, lives in self._lives.items():
-            if name.startswith((GRANTS, POSITIONS)):
+            if name.startswith((grants.GRANTS, POSITIONS)):
                 found[name, None] = lives
             elif name.startswith(COMMITS):
                 if (session := sessions.get(described_by(name))) is not None:
@@ -183,21 +146,21 @@ class LaterRemovals:
         """Raises `ProtocolError`."""
         for item, _, _ in reversed([*items_of(frame)]):
             kind = item[KIND]
-            if kind == SKIP:
-                self._note_senders(item[SESSION], [item[SENDER_ID]])
+            if kind == record_format.SKIP:
+                self._note_senders(item[SESSION], [item[record_format.SENDER_ID]])
             elif kind == FOLD:
                 self._note_senders(item[SESSION], (one.sender_id for one in FoldedNumbers.of(Fold._make(item)).senders))
-            if kind in (*RUNS, TRIM, FOLD) and item[SESSION].startswith(GRANTS):
+            if kind in (*RUNS, record_format.TRIM, FOLD) and item[SESSION].startswith(grants.GRANTS):
                 self.grants.setdefault(item[SESSION], StoredGrants()).take(item)
             elif kind in RUNS and (erased := self.erased.get(item[SESSION])):
-                erased.update(dict.fromkeys(among(seqs_of(item), erased), item[STORED_AT_US] or None))
+                erased.update(dict.fromkeys(among(seqs_of(item), erased), item[record_format.STORED_AT_US] or None))
             elif kind == EDIT and (edit := Edit._make(item)).body is None:
                 self.erased.setdefault(edit.session, {})[edit.seq] = None
-            elif kind in (REVISED, CLEARED) and (properties := properties_of(item)).was_deleted:
+            elif kind in (record_format.REVISED, record_format.CLEARED) and (properties := properties_of(item)).was_deleted:
                 name = item[SESSION]
                 if not name.startswith(RESERVED):
                     self.deleted.setdefault(name, properties.after)
-                if not name.startswith(RESERVED) or name.startswith((COMMITS, GRANTS)):
+                if not name.startswith(RESERVED) or name.startswith((COMMITS, grants.GRANTS)):
                     self._lives.setdefault(name, properties.life)
 
 
@@ -228,8 +191,8 @@ def forgotten_since(restored: LaterRemovals, later: Sequence[LaterRemovals]) -> 
 
 
 SENDER: Final = "restore"
-_VALUES_CHARACTERS: Final = len(values_of(""))
-_OF_A_SESSION: Final = frozenset({*RUNS, EDIT, REVISED, CLEARED, TRIM, FOLD})
+_VALUES_CHARACTERS: Final = len(handler_sessions.values_of(""))
+_OF_A_SESSION: Final = frozenset({*RUNS, EDIT, record_format.REVISED, record_format.CLEARED, record_format.TRIM, FOLD})
 
 
 @dataclass(slots=True)
@@ -237,7 +200,7 @@ class _RestoredSession:
     """What the restored snapshot has of a session that a later snapshot has changed."""
 
     head: int = 0
-    properties: Properties = field(default_factory=Properties)
+    properties: record_format.Properties = field(default_factory=record_format.Properties)
     erased: set[int] = field(default_factory=set)
     others: set[int] = field(default_factory=set)  # The erased seqs that are other messages here.
     grants: StoredGrants = field(default_factory=StoredGrants)
@@ -258,8 +221,8 @@ class Repetition:
         self.forgotten: list[str] = []
         self._forgettings = forgotten
         self._layout = layout
-        self._by_plain_name = {plain_name(session): session for session in forgotten}
-        self._by_values = {values_of(session): session for session, one in forgotten.items() if one.is_whole}
+        self._by_plain_name = {handler_sessions.plain_name(session): session for session in forgotten}
+        self._by_values = {handler_sessions.values_of(session): session for session, one in forgotten.items() if one.is_whole}
         self.erased: dict[str, list[int]] = {}
         self.revoked: dict[str, dict[str, object]] = {}
         self.undeleted: list[str] = []
@@ -287,19 +250,19 @@ class Repetition:
         items = [item for item, _, _ in items_of(frame) if item[KIND] in _OF_A_SESSION and self._concerns(item[SESSION])]
         for item in items:
             self._note(item)
-        has_erased = any(item[KIND] in (RUN, KEYED, EDIT) and self._erased_in(item) for item in items)
+        has_erased = any(item[KIND] in (RUN, record_format.KEYED, EDIT) and self._erased_in(item) for item in items)
         return compact_frame(frame, lambda _: False, 0, self._erased_in) if has_erased else frame
 
     def _concerns(self, name: str) -> bool:
         if name in self._changed:
             return True
-        return bool(self._forgettings) and (name.startswith(GRANTS) or self._forgotten_upto(name) > 0)
+        return bool(self._forgettings) and (name.startswith(grants.GRANTS) or self._forgotten_upto(name) > 0)
 
     def _forgotten_upto(self, name: str) -> int:
         """Return the seq up to which a forgetting deletes a session, which may be an internal one of the forgotten session."""
         if (forgetting := self._forgettings.get(name)) is not None:
             return forgetting.upto
-        if name.startswith(VALUES):
+        if name.startswith(handler_sessions.VALUES):
             return SEQ_MAX * (name[:_VALUES_CHARACTERS] in self._by_values)
         if name.startswith((COMMITS, RESULTS, STATES)) and (session := self._by_plain_name.get(described_by(name))):
             return SEQ_MAX * (self._forgettings[session].is_whole or group_of(name) in self._forgettings[session].groups)
@@ -309,14 +272,14 @@ class Repetition:
         name = item[SESSION]
         if (session := self._sessions.get(name)) is None:
             session = self._sessions[name] = _RestoredSession()
-        if name.startswith(GRANTS):
+        if name.startswith(grants.GRANTS):
             session.grants.take(item)
         if item[KIND] in RUNS:
             session.head, erasures = seqs_of(item)[-1], self._erasures.get(name, {})
             session.others.update(
-                seq for seq in among(seqs_of(item), erasures) if not erasures[seq] & {None, item[STORED_AT_US]}
+                seq for seq in among(seqs_of(item), erasures) if not erasures[seq] & {None, item[record_format.STORED_AT_US]}
             )
-        elif item[KIND] in (REVISED, CLEARED):
+        elif item[KIND] in (record_format.REVISED, record_format.CLEARED):
             session.properties = properties_of(item)
         elif item[KIND] == EDIT and (edit := Edit._make(item)).body is None:
             session.erased.add(edit.seq)
@@ -334,7 +297,7 @@ class Repetition:
         """Yield further frames with the later removals, each with the log's new end."""
         end = log.end._replace(epoch=max(max(log.writer_epoch, log.end.epoch) + EPOCH_STEP, SET_BACK_EPOCH))
         half_frame_bytes = DEFAULT_LIMITS.frame_bytes_target // 2
-        for groups in in_portions(self._records(log.log), lambda some: len(pack_records(some)), half_frame_bytes):
+        for groups in in_portions(self._records(log.log), lambda some: len(record_format.pack_records(some)), half_frame_bytes):
             records = [*chain.from_iterable(groups)]
             frame, crc = encode_frame(
                 log_id=self._log_id,
@@ -344,7 +307,7 @@ class Repetition:
                 prev_crc=end.crc,
                 count=len(records),
                 committed_upto=end.frame,
-                payload=pack_records(records),
+                payload=record_format.pack_records(records),
             )
             yield (end := end._replace(frame=end.frame + 1, crc=crc)), frame
         self._sessions, self._last_us = {}, 0
@@ -379,11 +342,11 @@ class Repetition:
         return records
 
     def _mutations_of(self, name: str, session: _RestoredSession) -> list[Mutation]:
-        if name.startswith(GRANTS):
+        if name.startswith(grants.GRANTS):
             changes = self._grants[name].taken_from(session.grants) if name in self._grants else {}
             changes |= dict.fromkeys(session.grants.levels().keys() & self._forgettings.keys())
             if changes:
-                self.revoked[name[len(GRANTS) : -1]] = {one: left and shown(left) for one, left in changes.items()}
+                self.revoked[name[len(grants.GRANTS) : -1]] = {one: left and shown(left) for one, left in changes.items()}
             return [] if name in self._forgettings else [Mutation(name, APPEND, body=body) for body in change_bodies(changes)]
         stored = range(session.properties.after + 1, session.head + 1)
         if stored and self._deleted.get(name, 0) >= stored.start:

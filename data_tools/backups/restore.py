@@ -18,17 +18,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from trilogue.actors.protocol.errors import (
-    Corrupt,
-    DataError,
-    DirectoryInUse,
-    DirectoryUnusable,
-    ProtocolError,
-    Unavailable,
-    UsageError,
-    counted,
-)
-from trilogue.actors.protocol.globs import matches
+from trilogue.actors.protocol import errors, globs
 from trilogue.actors.protocol.layout import Layout
 from trilogue.cluster.config.settings import FILE
 from trilogue.cluster.file_owners import other_owner, refuse_root, user_word
@@ -37,22 +27,14 @@ from trilogue.cluster.machines import system_in
 from trilogue.cluster.restoring import FOLDER, finish_move, retention_danger
 from trilogue.cluster.terminal import Bars, shell_word
 from trilogue.cluster.verify.stopped_system import ScannedStore, chain_of, copies_of, scan_store
-from trilogue.data_tools.backups import old_backups
-from trilogue.data_tools.backups.checking import verify_backup
-from trilogue.data_tools.backups.manifest import (
-    BackupManifest,
-    bad_copies,
-    bad_pieces,
-    is_backup,
-    manifests_in,
-    read_manifest,
-    read_piece,
-)
+from trilogue.data_tools.backups import checking, old_backups
+from trilogue.data_tools.backups import manifest as manifests
+from trilogue.data_tools.backups.manifest import BackupManifest, bad_copies
 from trilogue.data_tools.backups.places import BackupPlace, Directory, read_file
 from trilogue.data_tools.backups.repeating import Forgetting, LaterRemovals, Repetition, forgotten_since
 from trilogue.data_tools.backups.unpacking import OF_A_REFUSED_START, building, not_whole, unpack
 
-_UNREADABLE = DataError, Unavailable, ProtocolError, OSError
+_UNREADABLE = errors.DataError, errors.Unavailable, errors.ProtocolError, OSError
 
 
 class RotatedToken(NamedTuple):
@@ -80,13 +62,13 @@ class LaterSnapshots:
         """Return what they know, the newest first. Raises `UsageError` if a named place has no later snapshot."""
         found = [*self._in_backup(own)]
         for place in named:
-            if isinstance(place, Directory) and not is_backup(place, place.files()):
+            if isinstance(place, Directory) and not manifests.is_backup(place, place.files()):
                 snapshots = [*self._in_directory(place.path)]
             else:
                 snapshots = [*self._in_backup(place)]
             if not snapshots:
                 why = f" ({self.warnings[-1]})" if self.warnings else ""
-                raise UsageError(f"{place.name} has no later snapshot of this system{why}: nothing was restored")
+                raise errors.UsageError(f"{place.name} has no later snapshot of this system{why}: nothing was restored")
             found += snapshots
         host, _, home = self._restored.home.partition(":")
         known = {data.resolve(), *(place.path.resolve() for place in named if isinstance(place, Directory))}
@@ -104,10 +86,10 @@ class LaterSnapshots:
 
     def _in_backup(self, place: BackupPlace) -> Iterator[tuple[int, LaterRemovals]]:
         copies: set[str] = set()
-        for path in manifests_in(place.files()):
+        for path in manifests.manifests_in(place.files()):
             try:
-                manifest = read_manifest(place, path)
-            except Corrupt as error:
+                manifest = manifests.read_manifest(place, path)
+            except errors.Corrupt as error:
                 self.warnings.append(f"a later snapshot was passed over: {error}")
                 continue
             record = manifest.record
@@ -134,9 +116,9 @@ class LaterSnapshots:
         problem = None
         for done, piece in enumerate(reversed(manifest.pieces), 1):
             try:
-                for frame in reversed(read_piece(place, piece)):
+                for frame in reversed(manifests.read_piece(place, piece)):
                     snapshot.take(frame)
-            except (Corrupt, ProtocolError) as error:
+            except (errors.Corrupt, errors.ProtocolError) as error:
                 problem = problem or error
             self._bars.advance("reading later erasures", done, len(manifest.pieces))
         if problem is not None:
@@ -217,8 +199,8 @@ def restore_backup(
     """
     files = place.files()
     if isinstance(place, Directory) and data.resolve().is_relative_to(place.path.resolve()):
-        raise UsageError(f"{data} is in the backup itself: name another directory with --data")
-    if not (has_manifest := is_backup(place, files)):
+        raise errors.UsageError(f"{data} is in the backup itself: name another directory with --data")
+    if not (has_manifest := manifests.is_backup(place, files)):
         old_backups.check_restore(place, files, "--at" if at is not None else "--later" if later else "")
     warnings = [_check_user(place, data)]
     path, manifest = _chosen_snapshot(place, files, at, warnings) if has_manifest else ("", None)
@@ -274,8 +256,8 @@ def _without_revived(forgotten: dict[str, Forgetting], revive: Sequence[str]) ->
     """Raises `UsageError` for a pattern that matches nothing."""
     revived: set[str] = set()
     for pattern in revive:
-        if not (sessions := {session for session in forgotten if session == pattern or matches(session, pattern)}):
-            raise UsageError(f"--revive {pattern!r} matches no session that was forgotten since: nothing was restored")
+        if not (sessions := {session for session in forgotten if session == pattern or globs.matches(session, pattern)}):
+            raise errors.UsageError(f"--revive {pattern!r} matches no session that was forgotten since: nothing was restored")
         revived |= sessions
     return {session: one for session, one in forgotten.items() if session not in revived}
 
@@ -311,7 +293,7 @@ def repetition_lines(report: dict[str, Any]) -> list[str]:
 
 def _listed(items: list[str], noun: str) -> str:
     more = ["… (--json lists all)"] if len(items) > ITEMS_NAMED_MAX else []
-    return counted(len(items), noun) + (f": {', '.join([*items[:ITEMS_NAMED_MAX], *more])}" if items else "")
+    return errors.counted(len(items), noun) + (f": {', '.join([*items[:ITEMS_NAMED_MAX], *more])}" if items else "")
 
 
 def _check_user(place: BackupPlace, data: Path) -> str:
@@ -322,7 +304,7 @@ def _check_user(place: BackupPlace, data: Path) -> str:
         return ""
     user = user_word(uid)
     if not data.exists():
-        raise DirectoryUnusable(
+        raise errors.DirectoryUnusable(
             f"the backup belongs to {user}, who could not use what root restores: create {data} for that user, and run the "
             f"command with `sudo -u {user}`; if root is to run the system, create the directory for root"
         )
@@ -333,7 +315,7 @@ def _chosen_snapshot(
     place: BackupPlace, files: dict[str, int], at: datetime | None, warnings: list[str]
 ) -> tuple[str, BackupManifest]:
     """Return the path and the manifest of the newest snapshot up to `at`, if all its pieces exist. Raises `DataError`."""
-    paths = manifests_in(files)
+    paths = manifests.manifests_in(files)
     made_ms: dict[str, int] = {}
     # Snapshots are listed in whole seconds, and a listed time must select its snapshot.
     until_ms = None if at is None else int(1000 * at.timestamp()) + (0 if at.microsecond else 999)
@@ -341,8 +323,8 @@ def _chosen_snapshot(
         if until_ms is not None and path in made_ms and made_ms[path] > until_ms:
             continue
         try:
-            manifest = read_manifest(place, path)
-        except Corrupt as error:
+            manifest = manifests.read_manifest(place, path)
+        except errors.Corrupt as error:
             if until_ms is None or path in made_ms or not path:
                 advice = ["--at selects an earlier snapshot"] if len(paths) > 1 else []
                 raise not_whole(place, [str(error), *advice]) from None
@@ -350,7 +332,7 @@ def _chosen_snapshot(
             continue
         made_ms |= {snapshot.manifest: snapshot.made_ms for snapshot in manifest.earlier} | {path: manifest.made_ms}
         if until_ms is None or manifest.made_ms <= until_ms:
-            if problems := [f"{one} {problem}" for one, problem in bad_pieces(manifest, files)]:
+            if problems := [f"{one} {problem}" for one, problem in manifests.bad_pieces(manifest, files)]:
                 raise not_whole(place, problems)
             if path == paths[0]:
                 _check_past(at, manifest)
@@ -358,7 +340,7 @@ def _chosen_snapshot(
             return path, manifest
     times = [made_ms[path] for path in paths if path in made_ms]
     oldest = f"its oldest is of {time_of(min(times))}" if times else "its manifests are damaged"
-    raise DirectoryUnusable(f"{place.name} has no snapshot up to {time_of(until_ms or 0)}: {oldest}")
+    raise errors.DirectoryUnusable(f"{place.name} has no snapshot up to {time_of(until_ms or 0)}: {oldest}")
 
 
 def _check_past(at: datetime | None, newest: BackupManifest) -> None:
@@ -366,7 +348,7 @@ def _check_past(at: datetime | None, newest: BackupManifest) -> None:
     ahead.
     """
     if at is not None and at > datetime.now(UTC) and int(at.timestamp()) > newest.made_ms // 1000:
-        raise UsageError(
+        raise errors.UsageError(
             f"--at {at.isoformat()} is in the future: check its time zone, or leave it out for the newest snapshot"
         )
 
@@ -395,10 +377,10 @@ def _is_restored(target: Directory, record: bytes | None) -> bool:
 def _check_empty(target: Directory) -> None:
     if present := sorted(target.files().keys() - OF_A_REFUSED_START):
         what = present[0]
-        with contextlib.suppress(DataError):
+        with contextlib.suppress(errors.DataError):
             if (record := read_record(target.path)) is not None and record.is_from_backup and record.backed_up_ms:
                 what = f"the snapshot of {time_of(record.backed_up_ms)}"
-        raise DirectoryInUse(f"{target.name} is not empty (it holds {what}): move it away, or name another with --data")
+        raise errors.DirectoryInUse(f"{target.name} is not empty (it holds {what}): move it away, or name another with --data")
 
 
 def _unpack(
@@ -406,9 +388,9 @@ def _unpack(
 ) -> None:
     try:
         unpack(place, manifest, directory, bars, repetition)
-    except Corrupt:
+    except errors.Corrupt:
         if path not in place.files():
-            raise DirectoryInUse(f"a newer backup has replaced the one in {place.name}: restore again") from None
+            raise errors.DirectoryInUse(f"a newer backup has replaced the one in {place.name}: restore again") from None
         raise
 
 
@@ -423,4 +405,4 @@ def _stores_warning(manifest: BackupManifest, data: Path) -> str:
 def verify_place(place: BackupPlace, bars: Bars) -> dict[str, Any]:
     """Return the report of `trilogue verify --backup`. Raises `DataError`."""
     files = place.files()
-    return verify_backup(place, bars) if is_backup(place, files) else old_backups.verify(place, files, bars)
+    return checking.verify_backup(place, bars) if manifests.is_backup(place, files) else old_backups.verify(place, files, bars)

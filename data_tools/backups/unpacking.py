@@ -23,14 +23,8 @@ from trilogue.actors.protocol.errors import Corrupt, DirectoryUnusable
 from trilogue.actors.protocol.format.marks import BACKUP_WRITER, EPOCH_STEP
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.protocol.register.votes import rescued
-from trilogue.actors.protocol.replication.partition_record import (
-    VACANT,
-    PartitionRecord,
-    Range,
-    Replica,
-    encode_record,
-    record_key,
-)
+from trilogue.actors.protocol.replication import partition_record
+from trilogue.actors.protocol.replication.partition_record import PartitionRecord, Range, Replica
 from trilogue.actors.runtime.system_calls import sync_path
 from trilogue.actors.store.acceptor import Acceptor
 from trilogue.cluster.files import APPS, RECORD, TOKEN, make_directory, store_name, write_whole
@@ -119,13 +113,13 @@ async def _create_register(directory: Path, manifest: BackupManifest, epochs: di
     try:
         voter_set = rescued(manifest.voter_set, {FOLDER: name})
         await acceptor.answer(wire.Found(voter_set.number, voter_set.acceptors))
-        vacant = Replica(store_name(2), VACANT + uuid.uuid4().hex, 0)
+        vacant = Replica(store_name(2), partition_record.VACANT + uuid.uuid4().hex, 0)
         replicas = (replica, vacant) if record.min_copies > 1 else (replica,)
         for log in manifest.logs:
             # Add a margin, so that the epoch also exceeds those of writers that started after the backup.
             epoch = epochs[log.log] + EPOCH_STEP
-            written = encode_record(PartitionRecord(epoch, BACKUP_WRITER + name, "", (Range(1, replicas),)))
-            ballot = voter_set.number, record_key(log.log), 1, acceptor.id
+            written = partition_record.encode_record(PartitionRecord(epoch, BACKUP_WRITER + name, "", (Range(1, replicas),)))
+            ballot = voter_set.number, partition_record.record_key(log.log), 1, acceptor.id
             await acceptor.answer(wire.Prepare(*ballot))
             await acceptor.answer(wire.Accept(*ballot, (1, written, False)))
     finally:

@@ -36,21 +36,11 @@ from trilogue.client.reading.tables import Tables
 from trilogue.cluster.running.locate import LocatedSystem, client_of
 from trilogue.cluster.terminal import Bars, one_line
 from trilogue.cluster.verify.log_checker import Findings
+from trilogue.data_tools.export import manifest as manifests
 from trilogue.data_tools.export.formats import DAMAGED, read_manifest, read_ranges
 from trilogue.data_tools.export.history_checks import SET_BACK, HistoryChecks
 from trilogue.data_tools.export.large_calls import EXPORTED, split_exported
-from trilogue.data_tools.export.manifest import (
-    MANIFEST,
-    Coverage,
-    DataFile,
-    ExportManifest,
-    coverage,
-    deleted_among,
-    is_ours,
-    is_read,
-    rows_in,
-    rows_of,
-)
+from trilogue.data_tools.export.manifest import Coverage, DataFile, ExportManifest, is_ours, is_read
 from trilogue.data_tools.export.sessions import read_session_page
 from trilogue.data_tools.export.state_files import read_part
 from trilogue.data_tools.export.survey import GrantsOfMember, current_grants, read_grants
@@ -74,7 +64,7 @@ async def compare(system: LocatedSystem, where: str, bars: Bars) -> dict[str, An
     target = ExportTarget.open(where)
     manifest = await asyncio.to_thread(read_manifest, target)
     if manifest is None:
-        raise UsageError(f"{target.name} has no {MANIFEST}: it is no export, or its first run has not begun")
+        raise UsageError(f"{target.name} has no {manifests.MANIFEST}: it is no export, or its first run has not begun")
     async with client_of(system) as client:
         parts = parts_of(client)
 
@@ -194,7 +184,7 @@ class _Comparison:
 
     def _own[Rows: (pa.Table, pa.RecordBatch)](self, file: DataFile, rows: Rows) -> Rows:
         """Return those of a file's rows or seq ranges that belong to the current partition."""
-        return rows_in(rows, self._partition, self._manifest.partitions) if file.partitions else rows
+        return manifests.rows_in(rows, self._partition, self._manifest.partitions) if file.partitions else rows
 
     def _report_unreadable(self, kind: str, path: str, text: str) -> None:
         if path not in self._unreadable:
@@ -203,14 +193,14 @@ class _Comparison:
 
     async def _deleted(self, file: DataFile, ranges: pa.Table) -> None:
         """Report the file's messages that were deleted with their session."""
-        deleted = deleted_among(ranges, await self._checks.deleted(self._partition, ranges))
+        deleted = manifests.deleted_among(ranges, await self._checks.deleted(self._partition, ranges))
         if deleted:
             text = f"it has deleted messages of {counted(len(deleted), 'session')}, such as {min(deleted)!r}"
             self.findings.add("deleted", file.path, f"{text}: export again")
 
     async def _coverage(self, stores: PartitionStores, partition: int, ranges: list[pa.Table]) -> None:
         """Find messages that are in several files, and stored messages that are in no file."""
-        covered = coverage(ranges)
+        covered = manifests.coverage(ranges)
         ours = next(covered, None)
         newer = 0
         sessions = 0
@@ -274,7 +264,7 @@ class _Comparison:
             self._report_unreadable("damaged", file.path, one_line(error))
         finally:
             await stored.aclose()
-        counts = (min(bounds[s].first_seq - 1, last) - first + 1 for s, first, last in rows_of(ranges) if s in bounds)
+        counts = (min(bounds[s].first_seq - 1, last) - first + 1 for s, first, last in manifests.rows_of(ranges) if s in bounds)
         if trimmed := sum(max(0, count) for count in counts):
             self.trimmed += trimmed
             self.findings.notes.append(f"{file.path}: {counted(trimmed, 'message')} of it were trimmed in the stores since")
@@ -317,7 +307,7 @@ class _Comparison:
 
     async def _stored(self, stores: PartitionStores, ranges: pa.Table, bounds: dict[str, Bounds]) -> Parts:
         async def spans() -> AsyncIterator[SeqRange]:
-            for session, first, last in rows_of(ranges):
+            for session, first, last in manifests.rows_of(ranges):
                 lowest, highest, _ = bounds.get(session, (first, last, last))
                 yield SeqRange(session, max(first, lowest) - 1, min(last, highest))
 
@@ -329,7 +319,7 @@ class _Comparison:
         bounds: dict[str, Bounds] = {}
         listed = self._tables.sessions(stores, above=file.first_session[:-1], reserved=True)
         present = await anext(listed, None)
-        for session, first, last in rows_of(ranges):
+        for session, first, last in manifests.rows_of(ranges):
             while present is not None and present.session < session:
                 present = await anext(listed, None)
             _, lowest, highest = present if present is not None and present.session == session else (session, 1, 0)

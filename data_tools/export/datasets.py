@@ -20,10 +20,9 @@ from trilogue.actors.protocol.delivery.pattern_pages import LogPosition
 from trilogue.actors.protocol.errors import HistoryTrimmed, UsageError
 from trilogue.actors.protocol.ids import HIDDEN, partition_of
 from trilogue.actors.protocol.layout import Layout
-from trilogue.client import Client
+from trilogue.client import Client, extras
 from trilogue.client.client import parts_of
 from trilogue.client.connection.discovery import DiscoveredSystem, find
-from trilogue.client.extras import install_advice
 from trilogue.client.reading.bulk import SessionBounds
 from trilogue.client.reading.cursors import NOW, START, Cursor, SavedPosition, cursor_text, parse_cursor
 from trilogue.client.reading.pattern_source import LogSpan
@@ -104,7 +103,7 @@ def need_ray_data() -> None:
     try:
         import ray.data  # noqa: F401  # This fails without pandas.
     except ImportError as error:
-        raise UsageError(f"Ray Data is not installed here ({error}): {install_advice('data')}") from None
+        raise UsageError(f"Ray Data is not installed here ({error}): {extras.install_advice('data')}") from None
 
 
 async def plan_after(

@@ -49,33 +49,16 @@ from trilogue.actors.protocol.timing.backoff import reconnect_after_s
 from trilogue.client.client import parts_of
 from trilogue.client.parts import ClientParts
 from trilogue.client.reading.bulk import SeqRange, SessionBounds, each
-from trilogue.cluster.file_owners import refuse_root
-from trilogue.cluster.files import read_record
+from trilogue.cluster import file_owners, files
 from trilogue.cluster.running.locate import LocatedSystem, client_of
 from trilogue.cluster.terminal import Progress
+from trilogue.data_tools.export import manifest as manifests
 from trilogue.data_tools.export.closing import check_is_no_target, close_source, move_states, reopen_source
 from trilogue.data_tools.export.data_files import Bodies, FileWriter, delete_rows, edit_file
 from trilogue.data_tools.export.formats import migrate, read_manifest, read_ranges, write_ranges
 from trilogue.data_tools.export.history_checks import SET_BACK, HistoryChecks
 from trilogue.data_tools.export.large_calls import with_large_arguments
-from trilogue.data_tools.export.manifest import (
-    MANIFEST,
-    RANGES,
-    DataFile,
-    Exported,
-    ExportedStates,
-    ExportManifest,
-    ExportScope,
-    Survey,
-    deleted_among,
-    deletions_in,
-    is_ours,
-    messages_in,
-    ranges_table,
-    read_positions_among,
-    rows_of,
-    without_deleted,
-)
+from trilogue.data_tools.export.manifest import ExportManifest, deletions_in, is_ours
 from trilogue.data_tools.export.selection import ExportSelection, Selector, changed_in
 from trilogue.data_tools.export.states import StateExport
 from trilogue.data_tools.export.survey import Surveyed, begin_round, take_survey
@@ -111,7 +94,7 @@ async def export(
     started = time.monotonic()
     target = ExportTarget.open(where)
     if target.is_local:
-        refuse_root(Path(target.root), MARKER, source=system.data)
+        file_owners.refuse_root(Path(target.root), MARKER, source=system.data)
     async with client_of(system) as client:
         parts = parts_of(client)
         tables = parts.tables
@@ -175,14 +158,14 @@ async def abandon_move(system: LocatedSystem, where: str) -> dict[str, Any]:
         layout = await parts.links.layout()
         check_is_no_target(await move_states(parts.links))
         if target.is_local:
-            refuse_root(Path(target.root), MARKER, source=system.data)
+            file_owners.refuse_root(Path(target.root), MARKER, source=system.data)
         if await asyncio.to_thread(read_manifest, target) is None:
             raise UsageError(f"{target.name} has no export: name that of the move. If it is lost, first export into any place")
         with target.lock():
             manifest, _ = await asyncio.to_thread(_check, target, parts.tables.cluster, layout)
             if (survey := manifest.survey) is not None and survey.round is not None:
                 manifest = replace(manifest, survey=replace(survey, round=replace(survey.round, closing="")))
-                await asyncio.to_thread(target.write, MANIFEST, manifest.as_json())
+                await asyncio.to_thread(target.write, manifests.MANIFEST, manifest.as_json())
             return {"ok": True, "was_closed": await reopen_source(parts.links)}
 
 
@@ -191,7 +174,7 @@ def _check_directory(target: ExportTarget, cluster: str, data: Path | None) -> l
         return []
     record = None
     with contextlib.suppress(DataError, OSError):  # The user of a restricted token may not be allowed to read it.
-        record = read_record(data) if data is not None else None
+        record = files.read_record(data) if data is not None else None
     return check_destination(Path(target.root), cluster, record)
 
 
@@ -229,7 +212,7 @@ def _check(target: ExportTarget, cluster: str, layout: Layout) -> tuple[ExportMa
     present = {name for name in target.files() if is_ours(name)}
     if manifest is None:
         if any(UNFINISHED not in name for name in present):
-            raise UsageError(f"{target.name} has files of an export, and no {MANIFEST}: name another directory")
+            raise UsageError(f"{target.name} has files of an export, and no {manifests.MANIFEST}: name another directory")
         manifest = ExportManifest(cluster, layout.partitions, 0)
     return manifest.continued_in(cluster, layout, target.name), present - manifest.names
 
@@ -248,7 +231,7 @@ def begin(
     manifest = replace(manifest.next_run(secrets.token_hex(4)), export_id=manifest.export_id or secrets.token_hex(8))
     if any(setbacks):
         manifest = replace(manifest, setbacks=(*setbacks,))
-    target.write(MANIFEST, manifest.as_json())
+    target.write(manifests.MANIFEST, manifest.as_json())
     for path in outdated:
         target.remove(path)
     return manifest
@@ -277,7 +260,7 @@ class _ExportRun:
         self.edited = 0
         self.deleted = 0
         self.warnings: list[str] = []
-        self._survey: Survey | None = None
+        self._survey: manifests.Survey | None = None
         self._states: StateExport | None = None
 
     def report(self) -> dict[str, Any]:
@@ -296,19 +279,19 @@ class _ExportRun:
             "deleted": self.deleted,
             "grants": self._survey.grants if self._survey else None,
             "left_behind": self._survey.left_behind if self._survey else None,
-            "states": (self.manifest.states or ExportedStates()).count if self._states else None,
+            "states": (self.manifest.states or manifests.ExportedStates()).count if self._states else None,
             "paused": self._states.paused if self._states else None,
         }
 
-    async def read_states(self, parts: ClientParts, layout: Layout, selected: ExportScope) -> StateExport | None:
+    async def read_states(self, parts: ClientParts, layout: Layout, selected: manifests.ExportScope) -> StateExport | None:
         """Begin to export the states of all sessions that any run has selected. Return None for a restricted token."""
         if parts.links.routes.trust.rights is None:
-            scope = (self.manifest.survey or Survey()).scope.including(selected)
+            scope = (self.manifest.survey or manifests.Survey()).scope.including(selected)
             self._states = StateExport(parts, layout, self.target, self.manifest, scope, _outage_deadline)
             await self._states.read()
         return self._states
 
-    def save(self, surveyed: Surveyed, states: ExportedStates) -> None:
+    def save(self, surveyed: Surveyed, states: manifests.ExportedStates) -> None:
         """List the states, replace the export's survey, and remove the files of the earlier one."""
         paths: list[str] = []
         for some in in_portions(surveyed.members or (), lambda one: 1 + len(one.levels), self._limits.export_file_items_max):
@@ -341,7 +324,7 @@ class _ExportRun:
         """Replace the manifest, unless another export has taken it over."""
         self.check_ownership()
         self.manifest = manifest
-        self.target.write(MANIFEST, manifest.as_json())
+        self.target.write(manifests.MANIFEST, manifest.as_json())
 
     def list_files(self, manifest: ExportManifest, *paths: str) -> None:
         """Write a manifest that lists the new files at `paths`, unless another export has taken over."""
@@ -357,7 +340,7 @@ class _ExportRun:
                 self.target.remove(path)
             raise
 
-    async def publish(self, file: DataFile, mark: Mark) -> None:
+    async def publish(self, file: manifests.DataFile, mark: Mark) -> None:
         manifest = self.manifest.with_file(file).marked(file.partition, mark)
         await asyncio.to_thread(self.list_files, manifest, file.path, file.ranges)
         self.messages += file.rows
@@ -411,13 +394,13 @@ class _PartitionExport:
             self._forget_unmarked_frames()
             await self._delete(changed)
             await self._edit(upto)
-        exported = Exported([await asyncio.to_thread(self._all_ranges, changed)])
+        exported = manifests.Exported([await asyncio.to_thread(self._all_ranges, changed)])
         if changed is None:
             new = await selector.new_ranges(layout, self._log, exported)
         else:
-            new = ranges_table([(one.session, *seqs) for one in changed for seqs in exported.missing(*one)])
-        spans = each(SeqRange(session, first_seq - 1, last_seq) for session, first_seq, last_seq in rows_of(new))
-        total = messages_in(new)
+            new = manifests.ranges_table([(one.session, *seqs) for one in changed for seqs in exported.missing(*one)])
+        spans = each(SeqRange(session, first_seq - 1, last_seq) for session, first_seq, last_seq in manifests.rows_of(new))
+        total = manifests.messages_in(new)
         written = 0
         file = self._new_file()
         try:
@@ -440,14 +423,14 @@ class _PartitionExport:
             await self._save_mark()  # The next export then need not compare messages.
 
     @property
-    def _files(self) -> list[DataFile]:
+    def _files(self) -> list[manifests.DataFile]:
         return self._work.manifest.of_partition(self._partition)
 
     def _new_file(self) -> FileWriter:
         paths = self._work.manifest.paths(self._partition, next(self._numbers))
         return FileWriter(self._target, self._partition, *paths, self._limits)
 
-    def _ranges(self, file: DataFile) -> pa.Table:
+    def _ranges(self, file: manifests.DataFile) -> pa.Table:
         try:
             return read_ranges(self._target, file)
         except (FileNotFoundError, pa.ArrowInvalid) as error:
@@ -458,7 +441,7 @@ class _PartitionExport:
         return await asyncio.to_thread(lambda: {file.ranges for file in self._files} <= {*self._target.files()})
 
     def _all_ranges(self, only: list[SessionBounds] | None = None) -> pa.Table:
-        ranges = pa.concat_tables([RANGES.empty_table(), *map(self._ranges, self._files)])
+        ranges = pa.concat_tables([manifests.RANGES.empty_table(), *map(self._ranges, self._files)])
         if only is None:
             return ranges
         return ranges.filter(pc.is_in(ranges["session"], pa.array([one.session for one in only], pa.string())))
@@ -479,10 +462,10 @@ class _PartitionExport:
         mark = await self._next_mark()
         await self._work.publish(replace(await file.close(), upto=upto), mark)
         ranges = file.ranges.table
-        positions = read_positions_among(ranges)
+        positions = manifests.read_positions_among(ranges)
         self._work.sessions += len({*ranges["session"].to_pylist()} - {self._last_session})
         self._work.read_positions["members"] += len({*positions["session"].to_pylist()} - {self._last_session})
-        self._work.read_positions["rows"] += messages_in(positions)
+        self._work.read_positions["rows"] += manifests.messages_in(positions)
         self._last_session = ranges["session"][-1].as_py()
 
     def _forget_unmarked_frames(self) -> None:
@@ -493,24 +476,24 @@ class _PartitionExport:
 
     async def _delete(self, changed: list[SessionBounds] | None) -> None:
         exported = await asyncio.to_thread(self._all_ranges, changed)
-        if deleted := deleted_among(exported, await self._checks.deleted(self._partition, exported)):
+        if deleted := manifests.deleted_among(exported, await self._checks.deleted(self._partition, exported)):
             await self._save_mark()
             for file in self._files:
                 await asyncio.to_thread(self._delete_in, file, deleted)
 
-    def _delete_in(self, file: DataFile, deleted: dict[str, int]) -> None:
+    def _delete_in(self, file: manifests.DataFile, deleted: dict[str, int]) -> None:
         """Remove deleted messages from a data file, and then from its seq ranges, by which the next export would find them."""
         work = self._work
         ranges = self._ranges(file)
-        if not (deleted := deleted_among(ranges, deleted)):
+        if not (deleted := manifests.deleted_among(ranges, deleted)):
             return
         body_bytes = delete_rows(self._target, file, deleted, work.check_ownership)
-        left = without_deleted(ranges, deleted)
+        left = manifests.without_deleted(ranges, deleted)
         _, path = work.manifest.paths(self._partition, next(self._numbers))
         write_ranges(self._target, path, left)
         work.list_files(work.manifest.with_changed(file.reduced_to(left, path, body_bytes)), path)
         self._target.remove(file.ranges)
-        work.deleted += file.rows - messages_in(left)
+        work.deleted += file.rows - manifests.messages_in(left)
 
     async def _edit(self, upto: int) -> None:
         work = self._work

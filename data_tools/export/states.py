@@ -23,16 +23,9 @@ import msgpack
 from trilogue import wire
 from trilogue.actors.net.request_strategies import retry_until
 from trilogue.actors.protocol.errors import ProtocolError
+from trilogue.actors.protocol.format import handler_sessions
 from trilogue.actors.protocol.format.grants import GRANTS
-from trilogue.actors.protocol.format.handler_sessions import (
-    VALUES,
-    LogKind,
-    archived_results,
-    described_by,
-    identity_of,
-    plain_name,
-    values_of,
-)
+from trilogue.actors.protocol.format.handler_sessions import VALUES, LogKind, archived_results, identity_of, plain_name
 from trilogue.actors.protocol.format.records import EDITS, Run
 from trilogue.actors.protocol.globs import matches
 from trilogue.actors.protocol.ids import HIDDEN, OUTBOX_ID_HEX_DIGITS, RESERVED, sender_id_of
@@ -49,17 +42,9 @@ from trilogue.commits.commit_codec import commit_of, pack_commit
 from trilogue.commits.failures import Shelf, all_lists, notes_of, shelf_of, unpack_note, work_of
 from trilogue.commits.origins import ARRIVALS_MAX, Arrivals, SenderKind
 from trilogue.commits.timers import first_due_us
+from trilogue.data_tools.export import state_files
 from trilogue.data_tools.export.manifest import ExportedGroup, ExportedStates, ExportManifest, ExportScope
-from trilogue.data_tools.export.state_files import (
-    BUSY,
-    CROWDED,
-    PARTIAL,
-    PAUSES,
-    StateEntry,
-    StateRecord,
-    StreamWriter,
-    digest_of,
-)
+from trilogue.data_tools.export.state_files import BUSY, CROWDED, PAUSES, StateEntry, StateRecord, StreamWriter
 from trilogue.data_tools.export.survey import concurrently
 from trilogue.data_tools.export.target import ExportTarget
 from trilogue.durable.bookkeeping.checkpoints import Checkpoint, checkpoint_of
@@ -235,7 +220,7 @@ class StateRecordReader:
     async def _large_values(self, actor: str, *, needs_arguments: bool) -> list[tuple[bytes, list[Any]]]:
         """Return the actor's values. Without `needs_arguments`, leave out those that only its messages use, and so carry."""
         access, found = self._access, list[tuple[bytes, list[Any]]]()
-        for name, first_seq, last_seq in self._values.get(values_of(actor), ()) if self._values else ():
+        for name, first_seq, last_seq in self._values.get(handler_sessions.values_of(actor), ()) if self._values else ():
             if (header := await header_at(access.history, name, first_seq - 1)) is None:
                 continue
             bodies = _bodies(await self._runs(SessionBounds(name, first_seq + header.pieces + 1, last_seq)))
@@ -256,7 +241,7 @@ PAGE_STATES: Final = 256
 READ_ATTEMPTS_MAX: Final = 8
 """How often a state is read again because a worker has rewritten its log meanwhile."""
 SESSIONS_NAMED_MAX: Final = 5
-_VALUES_OF_ACTOR_CHARACTERS: Final = len(values_of(""))
+_VALUES_OF_ACTOR_CHARACTERS: Final = len(handler_sessions.values_of(""))
 
 
 class _ReadState(NamedTuple):
@@ -361,7 +346,7 @@ class StateExport:
         return await retry_until(self._deadline(), once)
 
     async def _sessions_of(self, access: PartitionAccess, names: GroupSessionNames, commits: dict[str, int]) -> list[str]:
-        owners = [*map(described_by, commits)]
+        owners = [*map(handler_sessions.described_by, commits)]
         if digests := {owner for owner in owners if owner.startswith(RESERVED)}:
             owners += (one.session for one in await self._listing(access, "") if plain_name(one.session) in digests)
         return [one for one in owners if one not in digests and self._covers(one) and names.commits(one) in commits]
@@ -378,7 +363,7 @@ class StateExport:
             packed = msgpack.packb(record)
             unsent = {one: numbers[one] for one in map(partial(numbered, names.sender(session)), outgoing(commit))}
             is_waiting = commit.parked is not None or commit.suspension is not None
-            entry = _entry_of(names.group, session, number, commit)._replace(digest=digest_of(packed))
+            entry = _entry_of(names.group, session, number, commit)._replace(digest=state_files.digest_of(packed))
             earlier = () if commit.moved is None else commit.moved.arrivals
             is_empty = not any(stored._replace(cursor=0, moved=None))
             is_claimed, has_notes = commit.claim is not None, bool(record.notes or commit.failure_note)
@@ -439,7 +424,7 @@ class StateExport:
                 numbers[to] != n for to, n in state.unsent.items()
             )
             pause = BUSY if has_changed or (has_workers and has_work) else CROWDED if len(arrivals) > ARRIVALS_MAX else ""
-            pause = pause or (PARTIAL if self._is_partial and entry.has_children else "")
+            pause = pause or (state_files.PARTIAL if self._is_partial and entry.has_children else "")
             return entry._replace(head=head, arrivals=arrivals[:ARRIVALS_MAX], pause=pause)
 
         return [entry for entry in await concurrently(complete, page) if entry is not None]

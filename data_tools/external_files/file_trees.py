@@ -35,7 +35,6 @@ from pyarrow import fs
 from trilogue.actors.protocol.errors import UsageError
 from trilogue.actors.runtime import system_calls
 from trilogue.actors.runtime.private_files import create_folder, private
-from trilogue.actors.runtime.system_calls import sync_path
 from trilogue.cluster.terminal import INTERRUPTED, duration, is_stopping, one_line, write_lines
 from trilogue.data_tools.external_files.destinations import local_path
 from trilogue.data_tools.external_files.urls import has_unescaped_secret, shown_url, without_secrets
@@ -229,7 +228,7 @@ class FileTree:
                 os.close(private(self._at(temporary), os.O_WRONLY | os.O_CREAT | os.O_TRUNC))
                 with self.system.open_output_stream(self._at(temporary)) as stream:
                     yield stream
-                sync_path(self._at(temporary))
+                system_calls.sync_path(self._at(temporary))
         else:
             try:
                 with self.system.open_output_stream(_path_of(descriptor)) as stream:
@@ -239,7 +238,7 @@ class FileTree:
                 _link(descriptor, self._at(temporary), self._at(path))
             finally:
                 os.close(descriptor)
-        sync_path(self._at(folder))
+        system_calls.sync_path(self._at(folder))
 
     def put(self, path: str, content: bytes) -> None:
         """Create or replace a file."""

@@ -19,27 +19,14 @@ import pyarrow.compute as pc
 import pyarrow.parquet as pq
 
 from trilogue import wire
+from trilogue.actors.protocol import ids, provenance
 from trilogue.actors.protocol.errors import ImportConflict, InvalidImport, UsageError
 from trilogue.actors.protocol.format.headers import pack_headers
 from trilogue.actors.protocol.format.move_states import MoveState
 from trilogue.actors.protocol.format.records import RUN
-from trilogue.actors.protocol.ids import (
-    IMPORTED_ID,
-    MOVED_HANDLER_ID,
-    MOVED_ID,
-    check_sender_id,
-    check_writable,
-    has_epochs,
-    is_handler_id,
-    is_imported_id,
-    is_streamed,
-    partition_of,
-    sender_id_of,
-    sender_of,
-)
+from trilogue.actors.protocol.ids import MOVED_ID, check_writable, is_imported_id, partition_of, sender_id_of, sender_of
 from trilogue.actors.protocol.layout import Layout
 from trilogue.actors.protocol.limits import MIB, TIME_END_US
-from trilogue.actors.protocol.provenance import form_of, imported_id_of
 from trilogue.actors.protocol.sequencing.conditional_writes import SHARED_ID
 from trilogue.actors.protocol.sequencing.copies import Copy
 from trilogue.actors.protocol.sequencing.placements import PlacedMessage, placed_bytes
@@ -236,7 +223,7 @@ class Copier(TemporaryDatabase):
         for name in ("session", "sender_id"):
             rows = rows.set_column(_COLUMNS.index(name), name, rows[name].cast(pa.string()))
         is_whole = old_exports.is_whole(self._manifest)
-        sender_ids = map(check_sender_id, pc.unique(rows["sender_id"]).to_pylist())
+        sender_ids = map(ids.check_sender_id, pc.unique(rows["sender_id"]).to_pylist())
         imported = {one for one in sender_ids if not is_whole or is_imported_id(one)}
         partitions = {one: partition_of(one, self._layout.partitions) for one in pc.unique(rows["session"]).to_pylist()}
         actors = set()
@@ -356,14 +343,14 @@ def _ids_of(sender_id: str, is_whole: bool) -> tuple[str, str]:
 
     No live sender uses the first, and readers and workers take it for one of the same kind.
     """
-    producer_id = sender_id if is_whole and (has_epochs(sender_id) or is_streamed(sender_id)) else ""
+    producer_id = sender_id if is_whole and (ids.has_epochs(sender_id) or ids.is_streamed(sender_id)) else ""
     if sender_id.endswith(SHARED_ID):
         return sender_id, producer_id
-    if not is_whole or has_epochs(sender_id) or is_imported_id(sender_id):
+    if not is_whole or ids.has_epochs(sender_id) or is_imported_id(sender_id):
         return "", producer_id
-    return sender_id_of(sender_of(sender_id), MOVED_HANDLER_ID if is_handler_id(sender_id) else MOVED_ID), producer_id
+    return sender_id_of(sender_of(sender_id), ids.MOVED_HANDLER_ID if ids.is_handler_id(sender_id) else MOVED_ID), producer_id
 
 
 def _imported_id(sender_id: str, body: bytes | None, headers: bytes) -> str:
-    outbox_id = imported_id_of(form_of(RUN, sender_id), body, headers) if body else IMPORTED_ID
+    outbox_id = provenance.imported_id_of(provenance.form_of(RUN, sender_id), body, headers) if body else ids.IMPORTED_ID
     return sender_id_of(sender_of(sender_id), outbox_id)

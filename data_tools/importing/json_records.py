@@ -16,17 +16,10 @@ from functools import lru_cache, partial
 from itertools import count
 from typing import IO, Any, Final
 
+from trilogue.data_tools.importing import json_text
 from trilogue.data_tools.importing.columns import MESSAGES, Columns, FieldLocation, NestedKeys, SpelledRecord, value_at
 from trilogue.data_tools.importing.findings import Ambiguous, Unreadable, short
-from trilogue.data_tools.importing.json_text import (
-    JsonScanner,
-    JsonText,
-    SourceTexts,
-    ValueTooLong,
-    decode_spelled,
-    decoded,
-    without_duplicates,
-)
+from trilogue.data_tools.importing.json_text import JsonScanner, JsonText, SourceTexts, ValueTooLong, decode_spelled, decoded
 from trilogue.data_tools.importing.reading import (
     EMPTY,
     LINE_CHARACTERS_MAX,
@@ -252,7 +245,7 @@ def _large_object(scanner: JsonScanner, files: ExitStack, columns: Columns) -> d
         members.append((key, value))
         if (size := size + len(key) + len(text)) > LINE_CHARACTERS_MAX or arrays > ARRAYS_MAX:
             raise ValueError("an object has too much beside its messages: write them as JSON Lines")
-    return without_duplicates(members)
+    return json_text.without_duplicates(members)
 
 
 def _cause(error: Exception, *, has_column: bool = False) -> Exception:

@@ -34,16 +34,10 @@ from trilogue.actors.protocol.format.headers import unpack_headers
 from trilogue.actors.protocol.ids import IMPORTED_ID, RELAYED, sender_id_of
 from trilogue.actors.protocol.limits import KIB
 from trilogue.actors.protocol.messages import Message
+from trilogue.actors.protocol.sequencing import placements
 from trilogue.actors.protocol.sequencing.conditional_writes import SHARED_ID
 from trilogue.actors.protocol.sequencing.mutations import MutationOutcome, MutationResult
-from trilogue.actors.protocol.sequencing.placements import (
-    IMPORT_SENDER,
-    Origin,
-    PlacedMessage,
-    Placement,
-    placed_bytes,
-    placed_messages,
-)
+from trilogue.actors.protocol.sequencing.placements import IMPORT_SENDER, Origin, PlacedMessage, Placement, placed_bytes
 from trilogue.actors.runtime.tasks import for_each
 from trilogue.client.client import Client, parts_of
 from trilogue.commits.calls.call_messages import CALL, SCHEDULE, CallMessage, unpack_call
@@ -473,7 +467,7 @@ class Loader:
 
 def _placed(messages: list[StagedMessage]) -> list[PlacedMessage]:
     now_us = time_ns() // 1000
-    return placed_messages(
+    return placements.placed_messages(
         [
             (
                 sender_id_of(sender or IMPORT_SENDER, SHARED_ID if is_written else outbox_id or IMPORTED_ID),

@@ -14,17 +14,11 @@ from itertools import compress, repeat
 from operator import itemgetter
 from typing import Any, Final, NamedTuple
 
+from trilogue.actors.protocol import ids
 from trilogue.actors.protocol.errors import UsageError
 from trilogue.actors.protocol.format.body_forms import BodyForm
 from trilogue.actors.protocol.format.records import RUN
-from trilogue.actors.protocol.ids import (
-    IMPORTED_ID,
-    IMPORTED_TEXT_ID,
-    OUTBOX_ID_HEX_DIGITS,
-    POSITIONS,
-    check_sender,
-    check_writable,
-)
+from trilogue.actors.protocol.ids import IMPORTED_ID
 from trilogue.actors.protocol.provenance import are_structures, form_of, imported_id_of, values_of
 from trilogue.actors.protocol.sequencing.conditional_writes import SHARED_ID
 from trilogue.commits.calls.readable import CALL_JSON_STARTS, call_json
@@ -135,7 +129,7 @@ def by_layout(block: RecordBlock, columns: Columns, errors: dict[int, object]) -
             yield FieldColumns(layout, [*rows], dict(zip(fields, zip(*rows.values(), strict=True), strict=True)), errors)
 
 
-_SENDER_ID: Final = re.compile(rf".+/[0-9a-f]{{{OUTBOX_ID_HEX_DIGITS}}}")
+_SENDER_ID: Final = re.compile(rf".+/[0-9a-f]{{{ids.OUTBOX_ID_HEX_DIGITS}}}")
 _WHOLE_FLOAT: Final = re.compile(r"-?(0|[1-9][0-9]{0,14})\.0")
 _INTEGER_END: Final = 2**63
 _EDITS: Final = ("", "erased", "replaced")
@@ -188,7 +182,7 @@ def _outbox_id(
     if is_text is None or type(given) is not str:
         return IMPORTED_ID
     parsed = values_of(body.decode(errors="replace"), BodyForm.UNKNOWN)
-    return IMPORTED_TEXT_ID if parsed is not None and (is_text or not are_structures(parsed)) else IMPORTED_ID
+    return ids.IMPORTED_TEXT_ID if parsed is not None and (is_text or not are_structures(parsed)) else IMPORTED_ID
 
 
 def _split_arguments(body: bytes | None) -> tuple[bytes | None, bytes | None]:
@@ -262,9 +256,9 @@ class RowParser:
             self._findings.note("excluded sessions were left out", wanted.count(False))
             if not (sessions := fields.keep(wanted, sessions)):
                 return []
-        fields.map_distinct(check_writable, sessions)
+        fields.map_distinct(ids.check_writable, sessions)
         senders = fields.map_distinct(partial(self._name, "sender", is_typed), fields["sender"], instead="?")
-        fields.map_distinct(check_sender, senders)
+        fields.map_distinct(ids.check_sender, senders)
         for field in "seq", *TIMES, ORDER:
             if field in fields.values and dict in map(type, fields[field]):
                 fields.map(partial(self._columns.refuse_object, field), fields[field])
@@ -300,7 +294,7 @@ class RowParser:
         if not {*map(type, given)} <= {str, bytes}:
             former_bodies = fields.map(_former_body, given, bodies)
         times_us, orders, order_times_us, at_changes = self._times_and_orders(fields)
-        if positions := sum(fields.map_distinct(lambda session: session.startswith(POSITIONS), sessions)):
+        if positions := sum(fields.map_distinct(lambda session: session.startswith(ids.POSITIONS), sessions)):
             self._findings.note("the counts of messages and sessions include members' read positions", positions)
         return [
             *zip(

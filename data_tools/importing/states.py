@@ -32,6 +32,7 @@ from trilogue.client.commit_io.partition_io import Partition, PartitionAccess, w
 from trilogue.client.commit_io.value_review import review_for
 from trilogue.client.direct.value_store import ValueNote
 from trilogue.client.reading.bulk import SeqRange
+from trilogue.commits import failures as stored_failures
 from trilogue.commits.calls.large_values import large_value
 from trilogue.commits.chunked_log import manifest_of, states_of
 from trilogue.commits.commit import (
@@ -47,22 +48,12 @@ from trilogue.commits.commit import (
     pack,
 )
 from trilogue.commits.commit_codec import commit_of, pack_commit
-from trilogue.commits.failures import (
-    FailureNote,
-    Shelf,
-    all_lists,
-    notes_of,
-    state_digest_of,
-    unpack_listed,
-    unpack_note,
-    work_of,
-)
+from trilogue.commits.failures import FailureNote, Shelf, notes_of, state_digest_of, unpack_listed, unpack_note, work_of
 from trilogue.commits.origins import Moved
+from trilogue.data_tools.export import states, survey
 from trilogue.data_tools.export.formats import DAMAGED
 from trilogue.data_tools.export.manifest import ExportedGroup, ExportedStates
 from trilogue.data_tools.export.state_files import PARTIAL, PAUSES, StateEntry, StateRecord, digest_of, read_part, read_stream
-from trilogue.data_tools.export.states import pages_of
-from trilogue.data_tools.export.survey import concurrently
 from trilogue.data_tools.importing.descriptions import ImportedExport
 from trilogue.data_tools.importing.findings import InputFindings
 from trilogue.data_tools.importing.requests import patiently
@@ -312,14 +303,14 @@ class StateImport:
                 pointers[names.suspended].append(entry.session.encode())
             if entry.due_us:
                 pointers[names.alarms(entry.due_us // SPAN_US)].append(pack((entry.due_us, entry.session)))
-        await concurrently(lambda name: _note(access, name, pointers[name]), pointers)
+        await survey.concurrently(lambda name: _note(access, name, pointers[name]), pointers)
         newest = await access.newest([names.commits(entry.session) for entry in page])
 
         async def hold(found: tuple[StateEntry, tuple[int, bytes | None]]) -> None:
             entry, (number, _) = found
             self._holds[names.group, entry.session] = await self._write_hold(access, names, entry, number)
 
-        await concurrently(hold, zip(page, newest, strict=True))
+        await survey.concurrently(hold, zip(page, newest, strict=True))
 
     async def _write_hold(self, access: PartitionAccess, names: GroupSessionNames, entry: StateEntry, number: int) -> int:
         """Write a hold after commit `number`, and return its own number."""
@@ -342,7 +333,7 @@ class StateImport:
                 once = partial(self._place_once, entry, records.get(entry.session), min(entry.head, heads[entry.session]))
                 await patiently(partial(with_partition_for, self._parts, names.group, entry.session, once))
 
-        await concurrently(place, page)
+        await survey.concurrently(place, page)
         await _wake(access, names, page)
 
     async def _place_once(
@@ -403,7 +394,7 @@ class StateImport:
         self, group: str, work: Callable[[PartitionAccess, GroupSessionNames], Awaitable[T]]
     ) -> list[T]:
         async def in_partitions(partitions: list[Partition]) -> list[T]:
-            return await concurrently(lambda one: patiently(partial(work, *one)), partitions)
+            return await survey.concurrently(lambda one: patiently(partial(work, *one)), partitions)
 
         return await with_all_partitions(self._parts, group, in_partitions)
 
@@ -424,7 +415,7 @@ def _by_partition(entries: Iterable[StateEntry], partitions: int) -> Iterator[tu
     found = defaultdict[int, list[StateEntry]](list)
     for entry in entries:
         found[partition_of(entry.session, partitions)].append(entry)
-    return ((partition, page) for partition, some in found.items() for page in pages_of(some))
+    return ((partition, page) for partition, some in found.items() for page in states.pages_of(some))
 
 
 async def _note(access: PartitionAccess, name: str, bodies: Sequence[bytes]) -> None:
@@ -447,7 +438,7 @@ async def _create_group(group: ExportedGroup, access: PartitionAccess, names: Gr
 
 async def _list_failures(entries: Iterable[StateEntry], access: PartitionAccess, names: GroupSessionNames) -> None:
     """Add the failures that the partition's lists lack, oldest first."""
-    async with aclosing(access.named(all_lists(names))) as lists:
+    async with aclosing(access.named(stored_failures.all_lists(names))) as lists:
         spans = [SeqRange(name, first_seq - 1, last_seq) async for name, first_seq, last_seq in lists]
     known = {one.failure for span in spans for one in await entries_in(access, span)}
     failures = [
@@ -464,7 +455,7 @@ async def _list_failures(entries: Iterable[StateEntry], access: PartitionAccess,
 async def _shorten_parked_list(access: PartitionAccess, names: GroupSessionNames) -> None:
     """Drop the entries of the holds that have ended. A worker's review would write a wake-up for each of them."""
     if noted := await noted_as_parked(access, names):
-        for page in pages_of([*noted]):
+        for page in states.pages_of([*noted]):
             commits = await commits_of(access, names, page)
             await _note(access, names.parked, [one.encode() for one, commit in commits.items() if commit.parked is not None])
         await access.history.trim(names.parked, max(noted.values()) + 1)

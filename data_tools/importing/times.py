@@ -14,15 +14,8 @@ import pyarrow as pa
 from trilogue.actors.protocol.errors import UsageError
 from trilogue.actors.protocol.limits import TIME_END_US
 from trilogue.actors.runtime.clocks import EPOCH, MICROSECOND
-from trilogue.cluster.config.quantities import (
-    DAY_ASSUMED,
-    DAY_OR_MONTH,
-    UnclearTime,
-    UnclearZone,
-    in_zone,
-    read_datetime,
-    zone_named,
-)
+from trilogue.cluster.config import quantities
+from trilogue.cluster.config.quantities import UnclearTime, UnclearZone, in_zone, zone_named
 from trilogue.data_tools.importing.findings import Ambiguous, InputFindings, short
 from trilogue.data_tools.importing.json_text import NanosecondTime
 
@@ -140,10 +133,10 @@ class TimeReader:
 
     def doubt(self) -> str:
         """Once all times are read, describe a date whose day and month no other has told apart, or return ""."""
-        if self._firsts.keys() != {DAY_ASSUMED}:
+        if self._firsts.keys() != {quantities.DAY_ASSUMED}:
             return ""
-        formats = " or ".join(map(repr, [*_formats_of(text := self._firsts[DAY_ASSUMED])][:2]))
-        return f"in times such as {short(text)}, {DAY_OR_MONTH}: give their --time-format" + (
+        formats = " or ".join(map(repr, [*_formats_of(text := self._firsts[quantities.DAY_ASSUMED])][:2]))
+        return f"in times such as {short(text)}, {quantities.DAY_OR_MONTH}: give their --time-format" + (
             formats and f", such as {formats}"
         )
 
@@ -199,7 +192,7 @@ class TimeReader:
             return self._of(_formatted(text, self._format))
         if NUMBER.fullmatch(text):
             return self._of_number(text)
-        return self._of(read_datetime(text, self._firsts))
+        return self._of(quantities.read_datetime(text, self._firsts))
 
     def _of_number(self, text: str) -> int | Decimal:
         if _ROUNDED.fullmatch(text):

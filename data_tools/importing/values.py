@@ -21,15 +21,9 @@ from uuid import UUID
 from trilogue.actors.protocol.errors import InvalidHeaders, UsageError
 from trilogue.actors.protocol.format.headers import HEADERS_BYTES_MAX, pack_headers
 from trilogue.actors.protocol.sequencing.placements import PLACED_SEQ_MAX
+from trilogue.data_tools.importing import json_text
 from trilogue.data_tools.importing.findings import InputFindings, short
-from trilogue.data_tools.importing.json_text import (
-    TEXTUAL,
-    JsonText,
-    SpelledFloat,
-    decode_spelled,
-    json_of,
-    json_value_of,
-)
+from trilogue.data_tools.importing.json_text import JsonText, SpelledFloat, json_of, json_value_of
 from trilogue.data_tools.importing.old_json import former_json_of
 from trilogue.data_tools.importing.times import NUMBER, Microseconds, Rounded
 
@@ -165,7 +159,7 @@ def _parsed(value: Any) -> Any:
         return value
     text = value.strip()
     with suppress(json.JSONDecodeError):
-        return decode_spelled(text or "null")
+        return json_text.decode_spelled(text or "null")
     if len(text) > LITERAL_CHARACTERS_MAX:
         raise ValueError
     with suppress(SyntaxError, ValueError, MemoryError), warnings.catch_warnings(action="ignore"):
@@ -223,7 +217,7 @@ HEADER: Final = "headers."
 MEMBER: Final = "body."
 KEPT: Final = HEADER, MEMBER
 MIXED_SHOWN_MAX: Final = 5
-_STRINGS: Final = (str, bytes, Microseconds, *TEXTUAL)
+_STRINGS: Final = (str, bytes, Microseconds, *json_text.TEXTUAL)
 
 
 def kept_among(named: Mapping[str, str]) -> dict[str, str]:

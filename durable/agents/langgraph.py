@@ -20,24 +20,9 @@ from time import monotonic, time
 from typing import Any, NamedTuple
 from weakref import WeakValueDictionary
 
-from trilogue.client import Client, SyncClient, UsageError
-from trilogue.client.extras import install_advice
-from trilogue.client.sync import with_client
-from trilogue.durable.agents.checkpoint_entries import (
-    CheckpointEntry,
-    Resolver,
-    SharedValues,
-    append,
-    append_for_run,
-    checkpoints,
-    entries_of,
-    located,
-    next_text_version,
-    relocated,
-    self_contained,
-    split,
-    unify_versions,
-)
+from trilogue.client import Client, SyncClient, UsageError, extras, sync
+from trilogue.durable.agents import checkpoint_entries
+from trilogue.durable.agents.checkpoint_entries import CheckpointEntry, append, checkpoints, relocated, self_contained, split
 from trilogue.durable.agents.threads import RecordSpan, Thread, ThreadRecord, View, new_id, run_on
 
 POLL_S = 0.02  # Long enough to bridge the gap between the end of one queued write and the start of the next.
@@ -61,7 +46,7 @@ try:
     from langgraph.checkpoint.base.id import uuid6
     from langgraph.checkpoint.serde.base import SerializerProtocol
 except ModuleNotFoundError as error:
-    error.add_note(f"TrilogueSaver needs more packages: {install_advice('langgraph')}")
+    error.add_note(f"TrilogueSaver needs more packages: {extras.install_advice('langgraph')}")
     raise
 
 VIEW = "__trilogue_view"  # LangGraph excludes keys that start with two underscores from metadata.
@@ -182,7 +167,7 @@ class TrilogueSaver(BaseCheckpointSaver[int]):
         self._client = client
         self._prefix = prefix
         self._whole_checkpoints = whole_checkpoints
-        self._shared = SharedValues()
+        self._shared = checkpoint_entries.SharedValues()
         self._threads = lru_cache(CACHED_THREADS_MAX)(Thread)
         self._loop: asyncio.AbstractEventLoop | None = None  # The client's loop, set by the first call.
         self._loop_thread = 0
@@ -264,7 +249,11 @@ class TrilogueSaver(BaseCheckpointSaver[int]):
 
     def get_next_version(self, current: Any, channel: None = None) -> Any:
         """Return the next channel version. It is text if `current` is text, as in a thread that came from another saver."""
-        return next_text_version(current) if isinstance(current, str) else super().get_next_version(current, channel)
+        return (
+            checkpoint_entries.next_text_version(current)
+            if isinstance(current, str)
+            else super().get_next_version(current, channel)
+        )
 
     async def _after_queued_writes[Result](self, work: Work[Result]) -> Result:
         await let_queued_writes_start()
@@ -294,7 +283,7 @@ class TrilogueSaver(BaseCheckpointSaver[int]):
 
     def _wait[Result](self, work: Work[Result]) -> Result:
         if isinstance(self._client, SyncClient):
-            return with_client(self._client, work)
+            return sync.with_client(self._client, work)
         if self._loop is None or not self._loop.is_running() or self._loop_thread == threading.get_ident():
             raise UsageError("this saver has a Client: use the async calls (ainvoke, aget_state), or give it a SyncClient")
         # The caller is a synchronous node of a graph that runs asynchronously.
@@ -322,7 +311,7 @@ class TrilogueSaver(BaseCheckpointSaver[int]):
 
         async def first(records: Records) -> tuple[CheckpointEntry | None, CheckpointEntry | None]:
             found = await anext((one async for one in checkpoints(records, ns, oldest) if not wanted or one.id == wanted), None)
-            return found, found and await Resolver(thread).complete(found)
+            return found, found and await checkpoint_entries.Resolver(thread).complete(found)
 
         is_subgraph = ns and parents  # A subgraph writes with the `View` of the graph run that called it.
         for _ in range(2):  # Try twice, because a concurrent `prune` may move the channel values.
@@ -343,8 +332,8 @@ class TrilogueSaver(BaseCheckpointSaver[int]):
         mark = max([entry.id, *(config["configurable"].get("checkpoint_map") or {}).values()])
         thread = self._thread(client, thread_id)
         entry = await self._shared.share(client, thread, entry, unchanged)
-        if span := await append_for_run(thread, entry, View(*view) if view else None, mark):
-            self._shared.remember(thread, entry._replace(references=located(entry.references, span)))
+        if span := await checkpoint_entries.append_for_run(thread, entry, View(*view) if view else None, mark):
+            self._shared.remember(thread, entry._replace(references=checkpoint_entries.located(entry.references, span)))
         return _config(thread_id, ns, entry.id)
 
     async def _list(
@@ -365,7 +354,7 @@ class TrilogueSaver(BaseCheckpointSaver[int]):
 
         async def matching(records: Records) -> Sequence[CheckpointEntry]:
             found = []
-            resolver = Resolver(thread)
+            resolver = checkpoint_entries.Resolver(thread)
             async for one in checkpoints(records, config["configurable"].get("checkpoint_ns"), wanted or ""):
                 if (not wanted or one.id == wanted) and (not below or one.id < below):
                     matches = all(self._load(one.metadata).get(key) == value for key, value in like.items())
@@ -388,7 +377,7 @@ class TrilogueSaver(BaseCheckpointSaver[int]):
         thread = self._thread(client, thread_id)
 
         async def walk(records: Records) -> Histories:
-            resolver = Resolver(thread)
+            resolver = checkpoint_entries.Resolver(thread)
             found = {channel: DeltaChannelHistory(writes=[]) for channel in channels}
             wanted = get_checkpoint_id(config)
             is_ancestor = False
@@ -425,7 +414,7 @@ class TrilogueSaver(BaseCheckpointSaver[int]):
 
         async def latest(thread_id: str, records: Records) -> Sequence[CheckpointEntry]:
             kept = []
-            resolver = Resolver(self._thread(client, thread_id))
+            resolver = checkpoint_entries.Resolver(self._thread(client, thread_id))
             needed: dict[str, str | None] = {}  # by namespace
             async for one in checkpoints(records, None):
                 if needed.get(one.ns, one.id) == one.id:
@@ -454,7 +443,7 @@ class TrilogueSaver(BaseCheckpointSaver[int]):
         copies: dict[RecordSpan, RecordSpan] = {}
         source, _ = await self._read(self._thread(client, source_id), whole)
         for record in reversed(source):
-            entries = [relocated(one, copies) for one in entries_of(record)]
+            entries = [relocated(one, copies) for one in checkpoint_entries.entries_of(record)]
             copies[record.span] = await append(target, entries, view, mark=record.mark)
 
     # ------------------------------------------------------------------ serialization
@@ -486,7 +475,7 @@ class TrilogueSaver(BaseCheckpointSaver[int]):
             if index < 0 or (task_id, index) not in rows:
                 rows[task_id, index] = row
         checkpoint = self._load(entry.checkpoint)
-        unify_versions(checkpoint)
+        checkpoint_entries.unify_versions(checkpoint)
         for name, reference in entry.references.items():
             checkpoint["channel_values"][name] = self._load(entry.values[reference.digest])
         return CheckpointTuple(

@@ -16,8 +16,7 @@ from functools import partial
 from itertools import dropwhile
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from trilogue.client import Client, ConflictingRetry, SyncClient, UsageError
-from trilogue.client.extras import install_advice
+from trilogue.client import Client, ConflictingRetry, SyncClient, UsageError, extras
 from trilogue.commits.calls.call_messages import check_name
 from trilogue.durable.agents.runs import with_context
 from trilogue.durable.agents.threads import SteppedThread, ThreadRecord, View, new_id
@@ -64,7 +63,7 @@ async def run_agent(
     try:
         from trilogue.durable.agents import openai_runner
     except ImportError as error:
-        raise ImportError(f"run_agent needs the extra `agents` ({error}): {install_advice('agents')}") from error
+        raise ImportError(f"run_agent needs the extra `agents` ({error}): {extras.install_advice('agents')}") from error
     if not isinstance(ctx, Context):
         raise UsageError(f"run_agent takes the method's Context first, not {type(ctx).__name__}")
     if in_step.get():

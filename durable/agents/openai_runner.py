@@ -55,10 +55,9 @@ from trilogue.commits.calls.outcomes import failure_behind
 from trilogue.durable.agents.openai_models import StepProvider, in_steps
 from trilogue.durable.agents.runs import AgentRun, Mistake, RunInputs, RunPart, current_part, result_of, takes_context
 from trilogue.durable.handlers.context import Context
+from trilogue.durable.replay import journal, recorded_errors
 from trilogue.durable.replay.attempt import Superseded
-from trilogue.durable.replay.journal import has_done_work
 from trilogue.durable.replay.once import OwnWork, is_storable
-from trilogue.durable.replay.recorded_errors import describe, restore, stand_in
 from trilogue.durable.retries import mark_as_refusal
 
 DESCRIBED_DEPTH_MAX: Final = 6
@@ -191,11 +190,11 @@ async def _tool_step(part: RunPart, work: Callable[[], Any], program: tuple[Any,
             if not is_reported or _is_mistake(error):
                 raise
             raised.append(error)
-            return {"failure": describe(error)}
+            return {"failure": recorded_errors.describe(error)}
 
     outcome = await part.run.step(part.label, OwnWork(record, program), is_tool=True)
     if "failure" in outcome:
-        raise stand_in(restore(outcome["failure"]), raised.pop() if raised else None)
+        raise recorded_errors.stand_in(recorded_errors.restore(outcome["failure"]), raised.pop() if raised else None)
     return outcome["output"]
 
 
@@ -271,7 +270,7 @@ async def run(
         await asyncio.wait(begun.calls)
     if isinstance(error, _TRIPWIRES):  # Otherwise a user's prompt could stall the actor.
         steps = ctx._call.steps()
-        mark_as_refusal(error, is_own=not has_done_work(steps.attempt.journal, steps.without_effect))
+        mark_as_refusal(error, is_own=not journal.has_done_work(steps.attempt.journal, steps.without_effect))
     raise error
 
 

@@ -25,11 +25,10 @@ from trilogue.actors.protocol.errors import UsageError
 from trilogue.commits.calls.call_messages import check_name
 from trilogue.commits.calls.schedules import Duration
 from trilogue.durable.handlers.context import Context
+from trilogue.durable.replay import code_changes, old_journals
 from trilogue.durable.replay.attempt import Attempt
-from trilogue.durable.replay.code_changes import names_in
 from trilogue.durable.replay.journal import REQUESTED, RETURNED, CallRecord, JournalEntry, Kind, Subject
 from trilogue.durable.replay.matching import PREVIEW_CHARACTERS_MAX, Record, Wanted
-from trilogue.durable.replay.old_journals import without_times
 from trilogue.durable.replay.once import OwnWork, Steps, in_step, perform
 from trilogue.durable.retries import RetryPolicy
 from trilogue.values.type_hints.annotations import signature_of, written_hints
@@ -131,7 +130,7 @@ class RunIds:
         agent = inputs.agent[:LABEL_CHARACTERS_MAX]
         label = f"the run of the agent {agent!r} with {inputs.shown[:PREVIEW_CHARACTERS_MAX]}"
         traits = RunTraits(agent if name is None else "", digest(name or inputs.prompt), keys, branch, label)
-        stored = own.inputs.encode(), unnamed.encode(), b"undated " + digest(without_times(inputs.prompt)).encode()
+        stored = own.inputs.encode(), unnamed.encode(), b"undated " + digest(old_journals.without_times(inputs.prompt)).encode()
         return RunClaim(self, own, traits, Wanted(_as_call(own, traits), [*keys, *stored]), digest(inputs.setup))
 
     def take(self, claim: RunClaim) -> RunId:
@@ -286,7 +285,7 @@ class _PartContext(Context):
         return super().sleep(self._own(check_name("sleep", name)), duration, formerly=self._own_former(formerly))
 
     def _own_former(self, formerly: object) -> tuple[str, ...]:
-        return tuple(map(self._own, names_in("formerly", formerly)))
+        return tuple(map(self._own, code_changes.names_in("formerly", formerly)))
 
     def _own(self, name: str) -> str:
         return self._part.run.id.step_name(f"{name} in {self._part.label}")

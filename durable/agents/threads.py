@@ -32,8 +32,7 @@ from weakref import WeakKeyDictionary
 
 import msgpack
 
-from trilogue.client import Client, ConflictingRetry, HistoryTrimmed, NewerFormat, NumberTooHigh, SyncClient, Unavailable
-from trilogue.client.sync import with_client_async
+from trilogue.client import Client, ConflictingRetry, HistoryTrimmed, NewerFormat, NumberTooHigh, SyncClient, Unavailable, sync
 from trilogue.durable.agents.runs import digest, step
 from trilogue.durable.handlers.context import Context
 from trilogue.durable.replay.loop_hooks import running_context
@@ -283,7 +282,7 @@ def new_id() -> str:
 async def run_on[Result](client: Client | SyncClient, work: Callable[[Client], Coroutine[Any, Any, Result]]) -> Result:
     """Run `work` in the client's event loop."""
     if isinstance(client, SyncClient):
-        return await with_client_async(client, work)
+        return await sync.with_client_async(client, work)
     return await work(client)
 
 

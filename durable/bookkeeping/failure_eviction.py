@@ -37,33 +37,15 @@ from trilogue.actors.protocol.format.handler_sessions import class_of
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.retention_policy import policy_in
 from trilogue.actors.runtime.event_log import HANDLER_LOGS
-from trilogue.client.commit_io.kept_failures import (
-    PAGE_ACTORS,
-    ListEntry,
-    entries_in,
-    log_time_us,
-    read_failures,
-    read_published,
-    record_drop,
-)
+from trilogue.client.commit_io import kept_failures
+from trilogue.client.commit_io.kept_failures import PAGE_ACTORS, ListEntry, entries_in
 from trilogue.client.commit_io.partition_io import PartitionAccess
 from trilogue.client.reading.bulk import SeqRange, SessionBounds
+from trilogue.commits import failures as stored_failures
 from trilogue.commits.chunked_log import manifest_of
 from trilogue.commits.commit import GroupSessionNames, HandlerCommit
 from trilogue.commits.commit_codec import commit_of
-from trilogue.commits.failures import (
-    ActorFailures,
-    FailureNote,
-    ListedFailure,
-    NoteKind,
-    Shelf,
-    all_lists,
-    note_in,
-    notes_of,
-    shelf_of,
-    unpack_note,
-    work_of,
-)
+from trilogue.commits.failures import ActorFailures, NoteKind, Shelf, all_lists, note_in, notes_of, unpack_note, work_of
 from trilogue.durable.bookkeeping.sweeping import trim_each
 
 KEPT_EIGHTHS: Final = 7
@@ -92,7 +74,7 @@ class _List(NamedTuple):
 
     @property
     def shelf(self) -> Shelf:
-        return shelf_of(self.names, self.bounds.session)
+        return stored_failures.shelf_of(self.names, self.bounds.session)
 
 
 async def budget_bytes(access: PartitionAccess) -> int:
@@ -166,8 +148,8 @@ async def _kept_entries(access: PartitionAccess, listed: _List) -> list[ListEntr
         one for one in await entries_in(access, SeqRange(name, first_seq - 1, last_seq)) if names.has(one.failure.session)
     ]
     actors = {one.failure.session: ActorFailures(one.failure.session) for one in entries}
-    await read_failures(access, names, [*actors.values()])
-    since_us = await log_time_us(access, names) - PUBLISHED_WITHIN_US
+    await kept_failures.read_failures(access, names, [*actors.values()])
+    since_us = await kept_failures.log_time_us(access, names) - PUBLISHED_WITHIN_US
     return [
         one
         for one in entries
@@ -212,7 +194,9 @@ class FloodGuard:
         self._unrecorded = 0  # The evicted errors that were still open.
         self._evicting = asyncio.Lock()
 
-    async def added(self, access: PartitionAccess, names: GroupSessionNames, shelf: Shelf, entry: ListedFailure) -> None:
+    async def added(
+        self, access: PartitionAccess, names: GroupSessionNames, shelf: Shelf, entry: stored_failures.ListedFailure
+    ) -> None:
         """Count a new entry. While a check is due, all that add to it wait, so that no flood outruns the eviction."""
         name, partition = entry.list_name(names, shelf), self._partitions[access.log]
         self._growths.put(name, growth := self._growths.get(name, _Growth()))
@@ -248,7 +232,7 @@ class FloodGuard:
         calls, self._unrecorded = self._unrecorded, 0
         try:
             if calls:
-                await record_drop(access, names, calls)
+                await kept_failures.record_drop(access, names, calls)
         except TrilogueError:
             self._unrecorded += calls
             raise
@@ -274,7 +258,7 @@ class FloodGuard:
 
     async def _evict(self, access: PartitionAccess, names: GroupSessionNames, excess: Excess, bound: str) -> None:
         (name, first_seq, _), upto = excess
-        shelf = shelf_of(names, name)
+        shelf = stored_failures.shelf_of(names, name)
         for after in range(first_seq - 1, upto, PAGE_ENTRIES):
             entries = await entries_in(access, SeqRange(name, after, min(upto, after + PAGE_ENTRIES)))
             if evicted := await _published(access, names, entries):
@@ -286,7 +270,7 @@ class FloodGuard:
             if len(evicted) < len(entries):
                 break
 
-    def _warn_of(self, failure: ListedFailure, bound: str) -> None:
+    def _warn_of(self, failure: stored_failures.ListedFailure, bound: str) -> None:
         kind = f"{class_of(failure.session)}.{failure.method or '?'} with {failure.error_type}"
         text = f"a partition keeps only {bound} that have failed in {kind}"
         self._warn(f"evicted {kind}", f"{text}, so older ones cannot be resumed: fix the error, or raise a TerminalError")
@@ -307,9 +291,9 @@ async def _last_excess(access: PartitionAccess, shelf: Shelf, bounds: SessionBou
 
 async def _published(access: PartitionAccess, names: GroupSessionNames, entries: Sequence[ListEntry]) -> list[ListEntry]:
     """Return the entries before the first recent one whose note may still be published."""
-    since_us = await log_time_us(access, names) - PUBLISHED_WITHIN_US
+    since_us = await kept_failures.log_time_us(access, names) - PUBLISHED_WITHIN_US
     recent = [*{one.failure.session for one in entries if one.stored_at_us > since_us and names.has(one.failure.session)}]
-    progress: dict[str, tuple[int, FailureNote | None]] = {}
+    progress: dict[str, tuple[int, stored_failures.FailureNote | None]] = {}
     for page in batched(recent, PAGE_ACTORS, strict=False):
         for session, (_, body) in zip(page, await access.newest([*map(names.commits, page)]), strict=True):
             commit = commit_of(body) if body else HandlerCommit(0)
@@ -332,12 +316,14 @@ class _End(NamedTuple):
     failed_us: int
 
 
-def _is_after(note: FailureNote, end: _End) -> bool:
+def _is_after(note: stored_failures.FailureNote, end: _End) -> bool:
     """Only a scheduled call, which has no seq, is ordered by the workers' clocks."""
     return note.seq > end.seq if note.seq and end.seq else note.continuation.failed_us > end.failed_us
 
 
-async def _drop(access: PartitionAccess, names: GroupSessionNames, shelf: Shelf, failures: Sequence[ListedFailure]) -> int:
+async def _drop(
+    access: PartitionAccess, names: GroupSessionNames, shelf: Shelf, failures: Sequence[stored_failures.ListedFailure]
+) -> int:
     """Drop these failures, and return how many open errors that has taken."""
     ends = {one.session: _End(one.seq, one.failed_us) for one in failures}
     return sum(
@@ -359,7 +345,7 @@ async def _drop_upto(access: PartitionAccess, names: GroupSessionNames, shelf: S
             if shelf is Shelf.ERRORS and note.seq != note.continuation.seq:
                 origins[session] = _End(note.seq, note.continuation.failed_us)
     actors = [ActorFailures(session) for session, dropped in found.items() if dropped and shelf is Shelf.ERRORS]
-    await read_published(access, names, actors)
+    await kept_failures.read_published(access, names, actors)
     if origins:
         await _drop_upto(access, names, Shelf.REFUSALS, origins)
     await trim_each(access, works)
@@ -369,12 +355,12 @@ async def _drop_upto(access: PartitionAccess, names: GroupSessionNames, shelf: S
 
 async def _notes_upto(
     access: PartitionAccess, names: GroupSessionNames, shelf: Shelf, ends: Mapping[str, _End]
-) -> dict[str, list[tuple[int, FailureNote]]]:
+) -> dict[str, list[tuple[int, stored_failures.FailureNote]]]:
     """Return each actor's first notes with their seqs, up to that of its end. An actor may have far more than these."""
     actors = {notes_of(names, session, shelf): session for session in ends}
     extents = await access.history.seek(actors, datetime.fromtimestamp(0, UTC))
     unread = {name: one.first_available - 1 for name, one in extents.items()}
-    found: dict[str, list[tuple[int, FailureNote]]] = {session: [] for session in ends}
+    found: dict[str, list[tuple[int, stored_failures.FailureNote]]] = {session: [] for session in ends}
     count = FIRST_READ_NOTES
     while spans := [SeqRange(name, after, min(after + count, extents[name].last_seq)) for name, after in unread.items()]:
         unread = {span.session: span.upto for span in spans if span.upto < extents[span.session].last_seq}

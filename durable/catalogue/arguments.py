@@ -22,18 +22,9 @@ from typing import Any, Final
 
 from trilogue.actors.protocol.errors import InvalidArguments
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
+from trilogue.durable.catalogue import exact_json
 from trilogue.durable.catalogue.entries import SCALAR, ClassDescription, Schema
-from trilogue.durable.catalogue.exact_json import (
-    Column,
-    Number,
-    array_texts,
-    canonical,
-    column_texts,
-    object_texts,
-    parse,
-    texts_by_key,
-    texts_by_kind,
-)
+from trilogue.durable.catalogue.exact_json import Column, Number, array_texts, texts_by_key
 from trilogue.durable.catalogue.schema_check import check_of_rules
 from trilogue.durable.catalogue.schema_errors import Explainer
 from trilogue.values.json_marks import MARK
@@ -50,7 +41,7 @@ def encode_json(described: ClassDescription, method: str, text: str | bytes, mus
     Empty text means no arguments. Raises `InvalidArguments` or `NotInCatalogue`.
     """
     described.method(method)
-    values = parse(text) if text.strip() else {}
+    values = exact_json.parse(text) if text.strip() else {}
     if type(values) is not dict:
         raise InvalidArguments(f"{_signature(described, method)} needs a JSON object with its arguments by name")
     _check_names(described, method, values)
@@ -109,11 +100,11 @@ class _Check:
         return self._texts(self._schema, [value])[0]
 
     def encode_text(self, text: str, is_query: bool) -> str:
-        string = parse(json.dumps(text))
+        string = exact_json.parse(json.dumps(text))
         if self._check.resolved(self._schema).get("type") == "string" or (is_query and self._is_plain_text(text)):
             return self.encode(string)
         try:
-            return self.encode(parse(text))
+            return self.encode(exact_json.parse(text))
         except InvalidArguments as error:
             try:
                 return self.encode(string)
@@ -131,7 +122,7 @@ class _Check:
             return is_free or self._fits(json.dumps(text))
         # In `str | int`, 5 is the number, so only quotes can express the string.
         is_quoted = text.lstrip().startswith('"') and self._fits(text)
-        return is_quoted and self._fits(json.dumps(text)) and not self._fits(parse(text))
+        return is_quoted and self._fits(json.dumps(text)) and not self._fits(exact_json.parse(text))
 
     def _options(self, schema: Any) -> Iterator[Schema]:
         schema = self._check.resolved(schema)
@@ -145,7 +136,7 @@ class _Check:
 
     def _fits(self, text: str) -> bool:
         try:
-            self.encode(parse(text))
+            self.encode(exact_json.parse(text))
         except InvalidArguments:
             return False
         return True
@@ -153,7 +144,7 @@ class _Check:
     # ------------------------------------------------------------------ encoding valid values
 
     def _texts(self, schema: Any, values: Column) -> list[str]:
-        texts = texts_by_kind(values, partial(self._column_texts, schema))
+        texts = exact_json.texts_by_kind(values, partial(self._column_texts, schema))
         return [*map(fenced, texts)] if self._is_secret(schema) else texts
 
     def _is_secret(self, schema: Any, depth: int = 0) -> bool:
@@ -166,7 +157,7 @@ class _Check:
 
     def _column_texts(self, schema: Any, kind: type, column: Column) -> list[str]:
         if kind not in (Number, list, dict) or not (schema := self._check.resolved(schema)):
-            return column_texts(kind, column)
+            return exact_json.column_texts(kind, column)
         if kind is Number and schema.get(SCALAR, {}).get("type") == "decimal":
             return [one if repr(near := float(one)) == one and not near.is_integer() else f'"{one}"' for one in column]
         if kind is Number and schema.get("type") == "integer":
@@ -225,15 +216,15 @@ class _Check:
     def _object_texts(self, schema: Schema, objects: Column) -> list[str]:
         fields, others = schema.get("properties", {}), schema.get("additionalProperties")
         if not (keys := sorted(fields.keys() & set[str]().union(*objects))):
-            return object_texts(objects, partial(self._texts, others))
-        labels = {key: f"{self._mark}{canonical(key)}:" for key in keys}
+            return exact_json.object_texts(objects, partial(self._texts, others))
+        labels = {key: f"{self._mark}{exact_json.canonical(key)}:" for key in keys}
         texts = {key: self._texts(fields[key], [one[key] for one in objects if key in one]) for key in keys}
         if {*map(len, texts.values())} == {len(objects)} and {*map(len, objects)} == {len(keys)}:
             template = "{" + ",".join([label.replace("%", "%%") + "%s" for label in labels.values()]) + "}"
             return [*map(template.__mod__, zip(*texts.values(), strict=True))]
         orders = [*map(sorted, objects)]
         extra = [(key, one[key]) for one, order in zip(objects, orders, strict=True) for key in order if key not in labels]
-        names = column_texts(str, [key for key, _ in extra])
+        names = exact_json.column_texts(str, [key for key, _ in extra])
         rest = map(":".join, zip(names, self._texts(others, [value for _, value in extra]), strict=True))
         members = {key: map("".join, zip(repeat(labels[key]), texts[key])) for key in keys}
         return [f"{{{','.join([next(members.get(key, rest)) for key in order])}}}" for order in orders]

@@ -21,17 +21,9 @@ from typing import Any, Final, NamedTuple
 import pydantic
 import pydantic_core
 
+from trilogue.durable.catalogue import exact_json
 from trilogue.durable.catalogue.entries import DEFINITIONS, SCALAR, Schema
-from trilogue.durable.catalogue.exact_json import (
-    Column,
-    Number,
-    by_kind,
-    canonical,
-    canonical_texts,
-    column_texts,
-    grouped,
-    items_of,
-)
+from trilogue.durable.catalogue.exact_json import Column, Number
 
 SCALARS_CACHED_MAX: Final = 1_024
 _FORMATS: Final[dict[str, Any]] = {
@@ -87,7 +79,7 @@ class ScalarCheck(NamedTuple):
 
     def errors(self, kind: type, column: Column) -> dict[int, str]:
         """Return the message for each invalid value, by its index."""
-        texts = column_texts(str if kind is Number and self.takes_digits else kind, column)
+        texts = exact_json.column_texts(str if kind is Number and self.takes_digits else kind, column)
         try:
             self.validate(f"[{','.join(texts)}]")
         except pydantic.ValidationError as error:
@@ -162,7 +154,7 @@ class SchemaCheck:
         """Return the valid values, in any order."""
         if type(schema) is not dict or not schema:
             return [] if schema is False else values
-        return items_of([self._valid(kind, column, schema) for kind, column in by_kind(values).items()])
+        return exact_json.items_of([self._valid(kind, column, schema) for kind, column in exact_json.by_kind(values).items()])
 
     def first_invalid(self, values: Column, schema: Any) -> int | None:
         """Return the index of the first invalid value, or None."""
@@ -253,7 +245,7 @@ class SchemaCheck:
         return objects
 
     def _with_valid_parts(self, containers: Column, parts: Column, schema: Any) -> Column:
-        if not (invalid := self._invalid_ids(items_of(parts), schema)):
+        if not (invalid := self._invalid_ids(exact_json.items_of(parts), schema)):
             return containers
         return [one for one, own in zip(containers, parts, strict=True) if invalid.isdisjoint(map(id, own))]
 
@@ -272,7 +264,7 @@ def _attempts(kind: type, column: Column, union: list[Schema], discriminator: An
     numbers = {branch.get("$ref"): number for number, branch in enumerate(union)}
     named = {tag: numbers.get(name, 0) for tag, name in discriminator.get("mapping", {}).items() if type(name) is str}
     tags = map(dict.get, column, repeat(discriminator.get("propertyName")))
-    parts = grouped([named.get(tag, 0) if type(tag) is str else 0 for tag in tags], column)
+    parts = exact_json.grouped([named.get(tag, 0) if type(tag) is str else 0 for tag in tags], column)
     return [(part, chain([first], range(first), range(first + 1, len(union)))) for first, part in parts.items()]
 
 
@@ -296,7 +288,7 @@ def valid_alone(kind: type, column: Column, schema: Schema) -> Column:
     if wanted == "integer" and type(factor := schema.get("multipleOf")) is int:
         column = [one for one in column if not (one if kind is int else int(float(one))) % factor]
     if kind is list and schema.get("uniqueItems"):
-        take = partial(islice, iter(canonical_texts(items_of(column))))
+        take = partial(islice, iter(exact_json.canonical_texts(exact_json.items_of(column))))
         column = [one for one in column if len({*take(len(one))}) == len(one)]
     return column
 
@@ -311,5 +303,5 @@ def _among(kind: type, column: Column, options: list[Any]) -> Column:
     if not (options := [one for one in options if type(one) in kinds]):
         return []
     if kind in (list, dict):
-        return [one for one in column if json.loads(canonical(one)) in options]
+        return [one for one in column if json.loads(exact_json.canonical(one)) in options]
     return [*compress(column, map({*options}.__contains__, map(float, column) if kind is Number else column))]

@@ -26,16 +26,8 @@ from trilogue.client.calls.references import OneWayRef
 from trilogue.client.calls.unfinished import Expressions
 from trilogue.client.connection.queries import check_count
 from trilogue.client.outbox.bulk_input import as_bytes, with_headers
-from trilogue.commits.calls.call_messages import (
-    SCHEDULE,
-    SEND,
-    ActorId,
-    Arguments,
-    CallMessage,
-    OutgoingCall,
-    check_name,
-    pack_call,
-)
+from trilogue.commits.calls import call_messages
+from trilogue.commits.calls.call_messages import ActorId, Arguments, CallMessage, OutgoingCall, check_name, pack_call
 from trilogue.commits.calls.schedules import Duration, microseconds_in, unix_time_us
 from trilogue.durable.handlers.emitting import as_event
 from trilogue.durable.handlers.keys import PLACEHOLDER, step_key, with_step_keys
@@ -386,9 +378,9 @@ class Context:
         """See `OneWaySender`."""
         self._check_committable("actor")
         cause = self._call.cause_of_send(kind, session, method, arguments) if is_one_way else 0
-        if kind != SEND and session == self.session and (runner := self._call.runner) is not None:
+        if kind != call_messages.SEND and session == self.session and (runner := self._call.runner) is not None:
             runner.schedule_own(self._call, CallMessage(kind, method, arguments, False, detail, cause))
-            if kind == SCHEDULE:
+            if kind == call_messages.SCHEDULE:
                 self._note_timer(f"the schedule of {method}")
             return None, arguments
         if sum(map(len, arguments.values())) > self._call.limits.commit_bytes_max:

@@ -35,50 +35,18 @@ from trilogue.actors.runtime.clocks import EPOCH, wall_us
 from trilogue.actors.runtime.event_log import HANDLER_LOGS
 from trilogue.client.calls.interface import ActorInterface, MethodInterface
 from trilogue.client.calls.one_way import ActorCall
-from trilogue.commits.calls.call_messages import (
-    CALL,
-    OWN,
-    SCHEDULE,
-    SEND,
-    Arguments,
-    CallMessage,
-    Party,
-    ReplyTarget,
-    StoredEvent,
-    cause_of,
-    pack_call,
-    party_of_timer,
-    starts_of_call,
-    unpack_call,
-    unpack_comparison,
-)
-from trilogue.commits.calls.continuations import (
-    CONTINUED,
-    Continuation,
-    continuation_of,
-    party_of,
-    unpack_continuation,
-    without_continuation,
-)
+from trilogue.commits.calls import call_messages, continuations
+from trilogue.commits.calls.call_messages import CALL, SEND, CallMessage, cause_of, starts_of_call, unpack_call
+from trilogue.commits.calls.continuations import CONTINUED, Continuation, continuation_of, party_of
 from trilogue.commits.calls.large_values import LARGE_ARGUMENTS
 from trilogue.commits.calls.outcomes import ARE_EQUAL, JSON, Failure, describe_error, failure_in
 from trilogue.commits.commit import Parked, pack, unpack
-from trilogue.durable.handlers import scheduled_calls
+from trilogue.durable.handlers import running_call, scheduled_calls
 from trilogue.durable.handlers.context import Context
 from trilogue.durable.handlers.event import Event, EventWithHeaders
 from trilogue.durable.handlers.group import is_async_function
 from trilogue.durable.handlers.resources import Resources, resource_in
-from trilogue.durable.handlers.running_call import (
-    NO_START,
-    CallStart,
-    FailureAnswer,
-    RunningCall,
-    UnreadablePart,
-    restored_arguments,
-    varying_parameters,
-    with_defaults,
-    with_varying_arguments,
-)
+from trilogue.durable.handlers.running_call import CallStart, FailureAnswer, RunningCall, UnreadablePart, with_defaults
 from trilogue.durable.handlers.tracebacks import traceback_of
 from trilogue.durable.replay.attempt_timeouts import attempt_timeout
 from trilogue.durable.replay.call_values import check_arguments
@@ -98,8 +66,8 @@ TRACEBACK_CHARACTERS_MAX: Final = 4_000
 
 
 class _Receivers(NamedTuple):
-    reply_to: ReplyTarget | None
-    on_error: ReplyTarget | None
+    reply_to: call_messages.ReplyTarget | None
+    on_error: call_messages.ReplyTarget | None
 
 
 _NO_RECEIVERS: Final = _Receivers(None, None)
@@ -142,8 +110,8 @@ class ActorRunner:
     async def handle_async(self, event: Event, context: Context) -> None:
         if (begun := self._begin(event, context)) is not None:
             call, method, arguments = begun
-            if (is_async := method.name in self.async_methods) and varying_parameters(method, call.is_json):
-                context._call.start = with_varying_arguments(context._call.start, method, call, arguments)
+            if (is_async := method.name in self.async_methods) and running_call.varying_parameters(method, call.is_json):
+                context._call.start = running_call.with_varying_arguments(context._call.start, method, call, arguments)
             value = _invoke(method, context, arguments)
             if is_async and (type(value) is CoroutineType or inspect.isawaitable(value)):
                 has_timeout = self._policies.get(method.name, self._retry).timeout_s is not None
@@ -201,13 +169,13 @@ class ActorRunner:
                 f"message {event.seq} of {event.session!r} is not a call: use client.actor({self.interface.name}, …)"
             )
         if event.timer:
-            sender, restricted = party_of_timer(event.body) or OWN
+            sender, restricted = call_messages.party_of_timer(event.body) or call_messages.OWN
             if sender:
                 running.event = event._replace(sender=sender, own=False)
         else:
             restricted = is_restricted(running.sender_id, event.packed_headers if type(event) is EventWithHeaders else b"")
             if CONTINUED in call.arguments and not restricted and (origin := _continue(running, call)) is not None:
-                call, restricted = without_continuation(call), origin.is_restricted
+                call, restricted = continuations.without_continuation(call), origin.is_restricted
         kind = call.kind
         running.is_answered = kind == CALL or restricted or _receivers_in(running, call).on_error is not None
         if call.detail is not None and kind == CALL and is_handler_id(running.sender_id):
@@ -222,12 +190,12 @@ class ActorRunner:
                 text = f"a schedule of {call.method} in {running.session!r} is about {behind:,} calls behind"
                 running.warn(f"behind {self.interface.name}.{call.method}", f"{text}: if one call is enough, pass merge=True")
         else:
-            self._change_schedules(running, call, Party(event.sender, restricted))
+            self._change_schedules(running, call, call_messages.Party(event.sender, restricted))
         return None
 
-    def _change_schedules(self, running: RunningCall, call: CallMessage, party: Party) -> None:
+    def _change_schedules(self, running: RunningCall, call: CallMessage, party: call_messages.Party) -> None:
         timers, at_us = running.timers, running.event.at_us
-        if call.kind == SCHEDULE:
+        if call.kind == call_messages.SCHEDULE:
             self._decode(running, call, party.is_restricted)
         running.is_refused = party.is_restricted
         before_count, before_bytes = len(timers), timers.size_bytes
@@ -259,10 +227,10 @@ class ActorRunner:
                 if restricted:
                     raise Forbidden(f"{method.label}: only actors and the system's own token may pass large arguments")
                 whole = running.large_values().whole(call)
-                if method.name in self.async_methods and varying_parameters(method, call.is_json):
+                if method.name in self.async_methods and running_call.varying_parameters(method, call.is_json):
                     call = whole  # Otherwise the encoded arguments are freed before the method runs.
             if running.stored_steps:
-                return call, method, restored_arguments(running.start, method, whole)
+                return call, method, running_call.restored_arguments(running.start, method, whole)
             return call, method, method.decode(whole.arguments, call.is_json)
         except Exception:
             running.is_refused = restricted
@@ -273,7 +241,7 @@ class ActorRunner:
     def _has_types_of(self, call: CallMessage) -> bool:
         """Return whether the arguments fit the method's types. A validator's refusal says nothing about the code's version."""
         try:
-            restored_arguments(NO_START, self.interface.methods[call.method], call)
+            running_call.restored_arguments(running_call.NO_START, self.interface.methods[call.method], call)
         except UsageError:
             return False
         except Exception:  # A validator may raise anything.
@@ -312,14 +280,14 @@ class ActorRunner:
 
     def schedule_own(self, running: RunningCall, call: CallMessage) -> None:
         """Apply a SCHEDULE or UNSCHEDULE message that the running actor sends to itself. It is part of the current event."""
-        if call.kind == SCHEDULE:
+        if call.kind == call_messages.SCHEDULE:
             check_arguments(running.session, call.method, call.arguments)  # The log of the timers holds large ones too.
             call = call._replace(detail=unpack(pack(call.detail)))  # It must compare equal to a stored one.
         event_us, now_us = running.event_us, running.now_us()
         # A scheduled call that keeps scheduling itself for a past time must let the waiting calls run.
         stamp_us, _, _ = running.key_parts()
         set_at = scheduled_calls.SetAt(event_us, now_us, now_us if running.event.timer else event_us, stamp_us)
-        scheduled_calls.apply(self._scheduling(running, call.method), call, OWN, set_at)
+        scheduled_calls.apply(self._scheduling(running, call.method), call, call_messages.OWN, set_at)
 
     def _scheduling(self, running: RunningCall, method: str) -> scheduled_calls.Scheduling:
         def have_same_arguments(old: CallMessage, new: CallMessage) -> bool:
@@ -331,23 +299,23 @@ class ActorRunner:
 
     # ------------------------------------------------------------------ failures, for the dispatcher
 
-    def cancels(self, message: StoredEvent, timer: str) -> bool:
+    def cancels(self, message: call_messages.StoredEvent, timer: str) -> bool:
         return (call := unpack_call(message.body)) is not None and scheduled_calls.cancels(call, party_of(message), timer)
 
-    def sender_of(self, event: StoredEvent) -> str:
+    def sender_of(self, event: call_messages.StoredEvent) -> str:
         """Return the name of the party that has caused the event."""
         return party_of(event).sender or sender_of(event.sender_id)
 
-    def may_park(self, event: StoredEvent) -> bool:
+    def may_park(self, event: call_messages.StoredEvent) -> bool:
         """Return whether the event can wait for other code before it has begun. A client that waits gets an error instead."""
         call = unpack_call(event.body)
         is_awaited_by_client = call is None or (call.kind == CALL and not is_handler_id(event.sender_id))
         return not is_awaited_by_client and not party_of(event).is_restricted
 
-    def has_own_policy(self, event: StoredEvent) -> bool:
+    def has_own_policy(self, event: call_messages.StoredEvent) -> bool:
         return (call := unpack_call(event.body)) is not None and call.method in self._policies
 
-    def retry_of(self, event: StoredEvent, *, is_stalled: bool = False) -> RetryPolicy:
+    def retry_of(self, event: call_messages.StoredEvent, *, is_stalled: bool = False) -> RetryPolicy:
         if (call := unpack_call(event.body)) is None:
             return ONE_ATTEMPT
         if is_stalled:
@@ -360,7 +328,7 @@ class ActorRunner:
         return policy if is_answered or policy.dead_letter else replace(policy, dead_letter=self._retry.dead_letter)
 
     def answer_failure(
-        self, session: str, event: StoredEvent, failure: Parked, error: BaseException | None
+        self, session: str, event: call_messages.StoredEvent, failure: Parked, error: BaseException | None
     ) -> FailureAnswer | None:
         """Return the result or send that reports an event's final failure, or None if the failure must park the actor."""
         call, party, described = unpack_call(event.body), party_of(event), _failure(error, failure.reason)
@@ -374,7 +342,7 @@ class ActorRunner:
         replies = self.error_replies(event, described.to_outcome())
         return FailureAnswer({}, replies) if replies else None
 
-    def error_replies(self, event: StoredEvent, outcome: bytes) -> list[tuple[str, Content]]:
+    def error_replies(self, event: call_messages.StoredEvent, outcome: bytes) -> list[tuple[str, Content]]:
         """Return the send that reports a failed outcome to the call's `on_error` method, if it has one."""
         if (call := unpack_call(event.body)) is None or (receiver := _receivers_of(event, call).on_error) is None:
             return []
@@ -383,14 +351,14 @@ class ActorRunner:
 
     # ------------------------------------------------------------------ read-only calls
 
-    async def read(self, session: str, state: State, body: bytes, resources: Resources, caller: Party) -> bytes:
+    async def read(self, session: str, state: State, body: bytes, resources: Resources, caller: call_messages.Party) -> bytes:
         """Run a read-only call on a copy of this committed state, and return its outcome.
 
         `body` may instead hold two calls to compare. The outcome then says whether their arguments are equal.
         """
         try:
             call = unpack_call(body)
-            if call is None and (calls := unpack_comparison(body)):
+            if call is None and (calls := call_messages.unpack_comparison(body)):
                 method = self.interface.method(calls[0].method)
                 may_compare = method.is_exposed or not caller.is_restricted
                 return ARE_EQUAL if may_compare and method.has_equal_arguments(*calls) else JSON + b"false"
@@ -480,7 +448,7 @@ def _check_unchanged(method: MethodInterface, state: Any, committed: State) -> N
 
 def _continue(running: RunningCall, call: CallMessage) -> Continuation | None:
     """Let the running event appear as the call that it continues."""
-    origin = running.origin = unpack_continuation(call.arguments[CONTINUED]) if call.kind <= SEND else None
+    origin = running.origin = continuations.unpack_continuation(call.arguments[CONTINUED]) if call.kind <= SEND else None
     if origin is not None:
         running.event = running.event._replace(sender=origin.sender, at_us=origin.at_us)
     return origin
@@ -492,7 +460,7 @@ def _receivers_in(running: RunningCall, call: CallMessage) -> _Receivers:
     return _receivers(call)
 
 
-def _receivers_of(event: StoredEvent, call: CallMessage) -> _Receivers:
+def _receivers_of(event: call_messages.StoredEvent, call: CallMessage) -> _Receivers:
     return _receivers(call) if is_handler_id(event.sender_id) or continuation_of(event) is not None else _NO_RECEIVERS
 
 
@@ -504,21 +472,21 @@ def _receivers(call: CallMessage) -> _Receivers:
     return _NO_RECEIVERS
 
 
-def _receiver(stored: Any) -> ReplyTarget | None:
+def _receiver(stored: Any) -> call_messages.ReplyTarget | None:
     match stored:
         case [str(session), str(method), str(parameter), *_]:
             try:
-                return ReplyTarget(check_writable(session), method, parameter)
+                return call_messages.ReplyTarget(check_writable(session), method, parameter)
             except InvalidSession:
                 return None
     return None
 
 
-def _reply(receiver: ReplyTarget, value: bytes, cause: int, running: RunningCall | None = None) -> bytes:
-    arguments: Arguments = {receiver.parameter: value} if receiver.parameter else {}
+def _reply(receiver: call_messages.ReplyTarget, value: bytes, cause: int, running: RunningCall | None = None) -> bytes:
+    arguments: call_messages.Arguments = {receiver.parameter: value} if receiver.parameter else {}
     if running is not None and arguments and len(value) > running.limits.commit_bytes_max:
         arguments = running.large_values().detached(receiver.session, receiver.method, arguments)
-    return pack_call(SEND, receiver.method, arguments, cause=cause)
+    return call_messages.pack_call(SEND, receiver.method, arguments, cause=cause)
 
 
 def _failure(error: BaseException | None, reason: str) -> Failure:

@@ -23,20 +23,8 @@ from typing import NamedTuple
 
 from trilogue.actors.protocol.errors import UsageError
 from trilogue.actors.protocol.format.handler_sessions import class_of
-from trilogue.commits.calls.call_messages import (
-    OWN,
-    SCHEDULE,
-    SEND,
-    UNSCHEDULE,
-    CallMessage,
-    Party,
-    Setting,
-    cause_of,
-    pack_timer,
-    party_of_timer,
-    setting_of_timer,
-    unpack_call,
-)
+from trilogue.commits.calls import call_messages
+from trilogue.commits.calls.call_messages import OWN, CallMessage, pack_timer, party_of_timer, setting_of_timer, unpack_call
 from trilogue.commits.calls.schedule_rules import PastRuns, SameArguments, has_run, is_same_schedule, replacing_error
 from trilogue.commits.calls.schedules import TIMES_FIELDS, UNSET, Schedule, check_schedule_name, schedule_of
 from trilogue.durable.handlers.timer_table import VARIANT, TimerTable
@@ -63,14 +51,14 @@ class Scheduling(NamedTuple):
     has_happened: bool = False  # True in a rebuild, which repeats only messages that have taken effect.
 
 
-def apply(actor: Scheduling, call: CallMessage, party: Party, set_at: SetAt) -> None:
+def apply(actor: Scheduling, call: CallMessage, party: call_messages.Party, set_at: SetAt) -> None:
     """Apply a party's SCHEDULE message, which has its cause, or an UNSCHEDULE. Raises `UsageError` if it is invalid.
 
     If the scheduled call has no name, its timer's name is derived from the event's time, so that a replay of the event produces
     the same name.
     """
     timers = actor.timers
-    if call.kind == UNSCHEDULE:
+    if call.kind == call_messages.UNSCHEDULE:
         _unschedule(timers, call, party)
         return
     schedule = schedule_of(call.detail)
@@ -96,7 +84,7 @@ def split_occurrence(timers: TimerTable, name: str, call: CallMessage, body: byt
     Return an estimate of how many further calls are overdue.
     """
     stamp_us, cause, start_us = setting_of_timer(body)
-    setting = Setting(stamp_us, cause and cause_of(cause, due_us - start_us))
+    setting = call_messages.Setting(stamp_us, cause and call_messages.cause_of(cause, due_us - start_us))
     timers.set(f"!{name}", due_us, _occurrence(call, party_of_timer(body) or OWN, setting), is_limited=False)
     if (next_us := schedule_of(call.detail).following_us(due_us, now_us)) is None:
         return 0
@@ -104,19 +92,19 @@ def split_occurrence(timers: TimerTable, name: str, call: CallMessage, body: byt
     return (now_us - due_us) // (next_us - due_us)
 
 
-def cancels(call: CallMessage, party: Party, timer: str) -> bool:
+def cancels(call: CallMessage, party: call_messages.Party, timer: str) -> bool:
     shared_name, _, owner = timer.removeprefix("!").partition(VARIANT)
     method, _, name = shared_name.partition("\t")[0].partition(":")
     may_cancel = not party.is_restricted or owner == party.sender
-    return call.kind == UNSCHEDULE and call.method == method and call.detail in (None, name) and may_cancel
+    return call.kind == call_messages.UNSCHEDULE and call.method == method and call.detail in (None, name) and may_cancel
 
 
-def _name_for(party: Party, name: str) -> str:
+def _name_for(party: call_messages.Party, name: str) -> str:
     return f"{name}{VARIANT}{party.sender}" if party.is_restricted else name
 
 
-def _occurrence(call: CallMessage, party: Party, setting: Setting) -> bytes:
-    return pack_timer(CallMessage(SEND, call.method, call.arguments, call.is_json), party, setting)
+def _occurrence(call: CallMessage, party: call_messages.Party, setting: call_messages.Setting) -> bytes:
+    return pack_timer(CallMessage(call_messages.SEND, call.method, call.arguments, call.is_json), party, setting)
 
 
 def _is_set_by_earlier_release(timers: TimerTable, name: str, call: CallMessage) -> bool:
@@ -130,7 +118,7 @@ def _is_set_by_earlier_release(timers: TimerTable, name: str, call: CallMessage)
 def _keep_overdue(actor: Scheduling, name: str, call: CallMessage, event_us: int) -> None:
     """If the call replaces a schedule whose due times have passed while the current event waited, keep those times."""
     due_us, body = actor.timers.get(name) or (event_us, b"")
-    if due_us >= event_us or (old := unpack_call(body)) is None or old.kind != SCHEDULE:
+    if due_us >= event_us or (old := unpack_call(body)) is None or old.kind != call_messages.SCHEDULE:
         return
     if (schedule := schedule_of(old.detail)).catches_up and not is_same_schedule(old, call, actor.have_same_arguments):
         old = old._replace(detail=schedule._replace(until_us=event_us).detail)
@@ -139,10 +127,10 @@ def _keep_overdue(actor: Scheduling, name: str, call: CallMessage, event_us: int
 
 
 def _set_single(
-    actor: Scheduling, name: str, call: CallMessage, party: Party, schedule: Schedule, due_us: int, set_at: SetAt
+    actor: Scheduling, name: str, call: CallMessage, party: call_messages.Party, schedule: Schedule, due_us: int, set_at: SetAt
 ) -> None:
     at_us = max(schedule.at_us, 1) if schedule.name and schedule.at_us != UNSET else 0
-    setting = Setting(set_at.stamp_us, call.cause, at_us)
+    setting = call_messages.Setting(set_at.stamp_us, call.cause, at_us)
     if at_us and (replaced := actor.timers.get(name)) is not None:
         _, body = replaced
         if setting_of_timer(body).time_us == at_us and _occurrence(call, party, setting_of_timer(body)) == body:
@@ -155,7 +143,7 @@ def _set_single(
 
 
 def _set_repeating(
-    actor: Scheduling, name: str, call: CallMessage, party: Party, schedule: Schedule, due_us: int, set_at: SetAt
+    actor: Scheduling, name: str, call: CallMessage, party: call_messages.Party, schedule: Schedule, due_us: int, set_at: SetAt
 ) -> None:
     timers = actor.timers
     if (replaced := timers.get(name)) is not None:
@@ -181,10 +169,10 @@ def _set_repeating(
         due_us = set_at.event_us - (set_at.event_us - due_us) % schedule.every_us  # Earlier times precede the schedule.
     # After a restore, a delay begins again. Its occurrences are counted from there, so that they keep their keys.
     start_us = 0 if schedule.cron or schedule.at_us != UNSET else set_at.now_us
-    timers.set(name, max(due_us, 1), pack_timer(call, party, Setting(set_at.stamp_us, call.cause, start_us)))
+    timers.set(name, max(due_us, 1), pack_timer(call, party, call_messages.Setting(set_at.stamp_us, call.cause, start_us)))
 
 
-def _unschedule(timers: TimerTable, call: CallMessage, party: Party) -> None:
+def _unschedule(timers: TimerTable, call: CallMessage, party: call_messages.Party) -> None:
     if call.detail is None:
         for name in (*timers.names_from(f"{call.method}:"), *timers.names_from(f"!{call.method}:")):
             if cancels(call, party, name):

@@ -5,16 +5,8 @@ from typing import Any, Final, NamedTuple
 
 from trilogue.actors.protocol.errors import MessageTooLarge
 from trilogue.actors.protocol.limits import Limits
-from trilogue.commits.timers import (
-    PlacedTimer,
-    TimerIndex,
-    Timers,
-    first_due_us,
-    names_from,
-    placed,
-    size_of,
-    size_of_all,
-)
+from trilogue.commits import timers
+from trilogue.commits.timers import PlacedTimer, TimerIndex, Timers, names_from, size_of
 
 VARIANT: Final = "\n"
 """A name that continues another one with this character is a *variant* of that name."""
@@ -107,13 +99,13 @@ class TimerTable:
     def earliest_us(self) -> int:
         """No timer is due before this time."""
         if self._earliest_us is None:
-            self._earliest_us = first_due_us(self._finished)
+            self._earliest_us = timers.first_due_us(self._finished)
         return self._earliest_us
 
     @property
     def size_bytes(self) -> int:
         if self._size_bytes is None:
-            self._size_bytes = size_of_all(self._finished)
+            self._size_bytes = timers.size_of_all(self._finished)
         return self._size_bytes
 
     @property
@@ -144,7 +136,7 @@ class TimerTable:
             self._change_dict()
         self._changes.clear()
         if self._needs_log != self._is_indexed:
-            self._finished = dict(self._finished) if self._is_indexed else TimerIndex.of(placed(self._finished))
+            self._finished = dict(self._finished) if self._is_indexed else TimerIndex.of(timers.placed(self._finished))
             self._variants = None
 
     def _change_index(self) -> None:
@@ -165,8 +157,8 @@ class TimerTable:
     def finished(self) -> Timers:
         """Return the timers before the current event. Until an event changes them, these are the committed object itself."""
         self._is_shared = True
-        timers: Timers = self._finished
-        return timers
+        finished: Timers = self._finished
+        return finished
 
     def _change(self, name: str, change: _Change) -> None:
         self.is_used = True

@@ -11,13 +11,11 @@ from contextlib import aclosing
 from hashlib import blake2b
 from typing import Final, NamedTuple
 
+from trilogue.actors.protocol import globs, provenance
 from trilogue.actors.protocol.errors import UsageError
 from trilogue.actors.protocol.format.handler_sessions import class_of
 from trilogue.actors.protocol.format.records import ERASED, Run
-from trilogue.actors.protocol.globs import literal_parts, matches
-from trilogue.actors.protocol.provenance import original_times_us
-from trilogue.actors.runtime.clocks import wall_us
-from trilogue.actors.runtime.tasks import for_each
+from trilogue.actors.runtime import clocks, tasks
 from trilogue.client.client import Client, parts_of
 from trilogue.client.commit_io.amending import CommitConflict, NumberedCommit, amend_commit
 from trilogue.client.commit_io.chunk_io import load_log, read_state
@@ -31,19 +29,15 @@ from trilogue.durable.bookkeeping.session_lists import commits_of, may_need_atte
 from trilogue.durable.handlers.group import Group
 from trilogue.durable.handlers.resources import Resources, opened, test_replacements
 from trilogue.durable.handlers.running_call import UnreadablePart
-from trilogue.durable.management.failure_counts import classes_of_group
-from trilogue.durable.management.group_status import unfinished
-from trilogue.durable.management.operator_commands import accepting
+from trilogue.durable.management import failure_counts, group_status, operator_commands
 from trilogue.durable.management.trials import ReplayTrial, StoredWork
 from trilogue.durable.replay.code_changes import patching_code_of
 from trilogue.durable.replay.journal import JournalEntry
 from trilogue.durable.replay.premises import in_general
 from trilogue.durable.retries import ASKS_CHOICE, Difference
 from trilogue.durable.workers.awaiting.sleeping_calls import open_requests
+from trilogue.durable.workers.rules import next_commits, pending_events, state_keeper
 from trilogue.durable.workers.rules.effects import HandledSession, PendingRun
-from trilogue.durable.workers.rules.next_commits import kept_message
-from trilogue.durable.workers.rules.pending_events import as_arrived
-from trilogue.durable.workers.rules.state_keeper import parked_without_log
 
 TRIALS_AT_ONCE_MAX: Final = 16  # For each partition.
 READS_OF_ONE_CALL_MAX: Final = 16
@@ -107,11 +101,11 @@ async def check(client: Client, group: Group, anyway: Iterable[str] = ()) -> Che
         raise UsageError(f"anyway={anyway!r:.100}: pass the ids of the reasons to accept, which a check without it reports")
     parts_of(client).links.routes.trust.need_all_rights("check calls")
     group.prepare()
-    classes, accepted = await classes_of_group(client, group.name), set[str]()
+    classes, accepted = await failure_counts.classes_of_group(client, group.name), set[str]()
 
     async def check_all(partitions: list[Partition]) -> list[_PartitionCheck]:
         checks = [_PartitionCheck(*one, group, resources, frozenset(wanted), accepted) for one in partitions]
-        await for_each(checks, lambda one: one.run(classes), len(checks))
+        await tasks.for_each(checks, lambda one: one.run(classes), len(checks))
         return checks
 
     async with opened(group.resources, test_replacements[-1] if test_replacements else {}) as resources:
@@ -157,7 +151,7 @@ class _PartitionCheck:
                 commits = await commits_of(self._access, self._names, page)
                 messages = await self._next_messages(commits)
                 work = [(session, one, messages.get(session)) for session, one in commits.items()]
-                await for_each(work, lambda one: self._check(*one), TRIALS_AT_ONCE_MAX)
+                await tasks.for_each(work, lambda one: self._check(*one), TRIALS_AT_ONCE_MAX)
 
     async def _pages(self, deployed_classes: Iterable[str]) -> AsyncGenerator[list[str]]:
         """Yield each session that may have an unfinished event once, also if the new code has no handler for it."""
@@ -167,7 +161,7 @@ class _PartitionCheck:
         plain = sorted({*checkpoint_of(body, 0).patterns, *self._group.patterns} - actors)
         if not body or not (actors or plain):
             return
-        busy, _ = await unfinished(access, names, patterns=[*actors, *plain])
+        busy, _ = await group_status.unfinished(access, names, patterns=[*actors, *plain])
         prefixes = [pattern[:-1] for pattern in actors]
         listed = sorted({*busy, *await may_need_attention(access, names, prefixes)})
         page_sessions = access.limits.checked_sessions_max
@@ -175,9 +169,9 @@ class _PartitionCheck:
             yield listed[at : at + page_sessions]
         known, page = {*listed}, list[str]()
         for pattern in plain:  # The list may lack the sessions in which a plain handler sleeps.
-            async with aclosing(access.named(literal_parts(pattern)[0][:-1], reserved=False)) as sessions:
+            async with aclosing(access.named(globs.literal_parts(pattern)[0][:-1], reserved=False)) as sessions:
                 async for bounds in sessions:
-                    first = next((one for one in plain if matches(bounds.session, one)), None)
+                    first = next((one for one in plain if globs.matches(bounds.session, one)), None)
                     if first == pattern and bounds.session not in known:
                         page.append(bounds.session)
                     if len(page) == page_sessions:
@@ -222,7 +216,7 @@ class _PartitionCheck:
             if (loaded := await load_log(access, names, session, commit)) is None:
                 raise _Outdated
             if loaded is commit:
-                lost = parked_without_log(commit, 0).parked
+                lost = state_keeper.parked_without_log(commit, 0).parked
                 return lost and _Finding(lost.reason, lost.reason)
             commit = loaded
         if (stored := await read_state(access, names, session, commit.state)) is None:
@@ -264,11 +258,11 @@ class _PartitionCheck:
             if _position_of(commit) != _position_of(tried):
                 raise _Outdated
             if commit.claim is not None and commit.claim.worker in await workers_of(access, names):
-                requests = open_requests(commit, work.journal, wall_us())
+                requests = open_requests(commit, work.journal, clocks.wall_us())
                 if requests.is_working or not (requests.calls or requests.waits):
                     return None
             is_parked = commit.parked is not None and commit.parked.needs_choice
-            return accepting(commit.retried() if is_parked else commit, work.journal, accepted)
+            return operator_commands.accepting(commit.retried() if is_parked else commit, work.journal, accepted)
 
         return (await amend_commit(access, names, session, change)).has_changed
 
@@ -286,17 +280,17 @@ def _pending(commit: HandlerCommit, message: Run | None) -> PendingRun | None:
     """Return the unfinished event's message, or the journal's copy of it."""
     seq = commit.cursor + 1
     if message is not None:
-        times = original_times_us(message.sender_id, message.sent_at_us, message.stored_at_us, message.headers)
+        times = provenance.original_times_us(message.sender_id, message.sent_at_us, message.stored_at_us, message.headers)
         run = PendingRun(seq, message.sender_id, message.stored_at_us, message.bodies, 0, message.headers, times)
         if message.kind == ERASED:
             return None
-    elif (kept := kept_message(commit)) is not None:
+    elif (kept := next_commits.kept_message(commit)) is not None:
         headers = [kept.headers] if kept.headers else ()
-        times = original_times_us(kept.sender_id, [kept.sent_at_us or 0], kept.stored_at_us, headers)
+        times = provenance.original_times_us(kept.sender_id, [kept.sent_at_us or 0], kept.stored_at_us, headers)
         run = PendingRun(seq, kept.sender_id, kept.stored_at_us, [kept.body], 0, headers, times)
     else:
         return None
-    return run if commit.moved is None else as_arrived([run], commit.moved.arrivals)[0]
+    return run if commit.moved is None else pending_events.as_arrived([run], commit.moved.arrivals)[0]
 
 
 def _common_part(parked: Parked, trial: ReplayTrial, session: str) -> str:

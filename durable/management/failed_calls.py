@@ -26,32 +26,15 @@ from trilogue.actors.protocol.layout import Layout
 from trilogue.actors.runtime.clocks import EPOCH, MICROSECOND, time_of
 from trilogue.actors.runtime.tasks import for_each
 from trilogue.client.client import Client, parts_of
-from trilogue.client.commit_io import chunk_io
+from trilogue.client.commit_io import chunk_io, kept_failures
 from trilogue.client.commit_io.erased_failures import deletions_of, is_withdrawn
-from trilogue.client.commit_io.kept_failures import (
-    entries_in,
-    log_time_us,
-    published_failures,
-    read_failures,
-    read_published,
-    read_work,
-)
+from trilogue.client.commit_io.kept_failures import log_time_us
 from trilogue.client.commit_io.partition_io import Partition, PartitionAccess, partitions_of_handler, with_all_partitions
 from trilogue.client.parts import ClientParts
 from trilogue.client.reading.bulk import SeqRange, SessionBounds
+from trilogue.commits import failures as stored_failures
 from trilogue.commits.commit import GroupSessionNames, HandlerCommit
-from trilogue.commits.failures import (
-    ActorFailures,
-    FailureNote,
-    ListedFailure,
-    NoteKind,
-    Shelf,
-    all_lists,
-    note_in,
-    notes_of,
-    shelf_of,
-    unpack_listed,
-)
+from trilogue.commits.failures import ActorFailures, FailureNote, ListedFailure, NoteKind, Shelf, notes_of, unpack_listed
 from trilogue.commits.long_calls import STOP, stop_of
 from trilogue.durable.management.unfinished_calls import (
     FAILED,
@@ -60,9 +43,8 @@ from trilogue.durable.management.unfinished_calls import (
     calls_report,
     unfinished_calls,
 )
-from trilogue.durable.replay.continuing import unsuccessful_children
+from trilogue.durable.replay import continuing, recorder
 from trilogue.durable.replay.journal import CallJournal, Kind
-from trilogue.durable.replay.recorder import journal_of
 
 PARENTS_AT_ONCE_MAX: Final = 32
 GENERATIONS_MAX: Final = 64
@@ -141,27 +123,27 @@ class Parents:
 async def _holders_in(
     access: PartitionAccess, names: GroupSessionNames, session: str, commit: HandlerCommit
 ) -> _Holders | None:
-    [actor] = await published_failures(access, names, [session])
-    actor.add(filter(None, [note_in(commit)]))
+    [actor] = await kept_failures.published_failures(access, names, [session])
+    actor.add(filter(None, [stored_failures.note_in(commit)]))
     holders = _Holders()
     for first in actor.chains():
         last, newest = actor.last_end(first), actor.newest_failure(first)
         if last is None or newest is None or last.kind == NoteKind.SETTLED or not last.has_children:
             continue
-        if (work := await read_work(access, names, session, last)) is not None:
+        if (work := await kept_failures.read_work(access, names, session, last)) is not None:
             has_stop = any(one.name == STOP for one in actor.signals_since(last))
             holder = Holder(actor, newest if actor.next_seq(newest) is None else None, has_stop)
-            holders.update(_held_by(holder, journal_of(work.steps, work.entries), work.call_seqs))
+            holders.update(_held_by(holder, recorder.journal_of(work.steps, work.entries), work.call_seqs))
     if commit.steps:
         if (logged := await chunk_io.journal_of(access, names, session, commit)) is None:
             return None
         holder = Holder(actor, None, not commit.steps_timer and stop_of(commit.cursor + 1) in commit.signals)
-        holders.update(_held_by(holder, journal_of(commit.steps, logged), commit.call_seqs))
+        holders.update(_held_by(holder, recorder.journal_of(commit.steps, logged), commit.call_seqs))
     return holders
 
 
 def _held_by(holder: Holder, journal: CallJournal, call_seqs: Sequence[Any]) -> Iterator[tuple[tuple[str, int | None], Holder]]:
-    for index, session, seq in unsuccessful_children(journal, call_seqs):
+    for index, session, seq in continuing.unsuccessful_children(journal, call_seqs):
         is_asked = journal.get(Kind.HANDED, index) is None or journal.get(Kind.JOINED, index) is not None
         yield (session, seq), holder._replace(is_asked=is_asked, is_given_up=journal.has_given_up(index))
 
@@ -230,7 +212,7 @@ async def open_failures(client: Client, query: CallQuery, *, with_settled: bool 
     """
 
     async def of_partition(access: PartitionAccess, names: GroupSessionNames) -> list[OpenFailedCall]:
-        lists = [one async for one in access.named(all_lists(names)) if one.first_seq <= one.last_seq]
+        lists = [one async for one in access.named(stored_failures.all_lists(names)) if one.first_seq <= one.last_seq]
         if not lists:
             return []
         return await PartitionFailures(access, names, query, await log_time_us(access, names), with_settled).read(lists)
@@ -292,7 +274,7 @@ class PartitionFailures:
 
     async def _began_us(self, bounds: SessionBounds) -> int:
         """Return when the first of these entries was stored, or 0 if it is trimmed."""
-        first = await entries_in(self._access, SeqRange(bounds.session, bounds.first_seq - 1, bounds.first_seq))
+        first = await kept_failures.entries_in(self._access, SeqRange(bounds.session, bounds.first_seq - 1, bounds.first_seq))
         return first[0].stored_at_us if first else 0
 
     async def _read_new(self, sessions: Collection[str]) -> None:
@@ -301,7 +283,7 @@ class PartitionFailures:
         since = await self._access.history.seek(places, EPOCH + timedelta(microseconds=self._notes_since_us))
         for name, (actor, shelf) in places.items():
             actor.read_upto[shelf] = since[name].seq - 1
-        await read_published(self._access, self._names, [*new.values()])
+        await kept_failures.read_published(self._access, self._names, [*new.values()])
         self._actors |= new
 
     async def _read_whole(self, sessions: set[str]) -> None:
@@ -309,13 +291,13 @@ class PartitionFailures:
         actors = [self._actors[session] for session in sessions - self._whole]
         for actor in actors:
             actor.read_upto = dict.fromkeys(Shelf, 0)
-        await read_published(self._access, self._names, actors)
+        await kept_failures.read_published(self._access, self._names, actors)
         self._whole |= sessions
 
     async def _pages(self, bounds: SessionBounds) -> AsyncGenerator[list[ListedFailure]]:
         """Yield the selected entries of a list, the newest pages first."""
         name, first_seq, upto = bounds
-        expired_us = self._now_us - shelf_of(self._names, name).kept_us
+        expired_us = self._now_us - stored_failures.shelf_of(self._names, name).kept_us
         while upto >= first_seq:
             span = SeqRange(name, max(first_seq - 1, upto - PAGE_ENTRIES), upto)
             entries = [unpack_listed(body) async for run in self._access.runs(span) for body in run.bodies if body]
@@ -338,7 +320,7 @@ class PartitionFailures:
         actors = self._actors
         await self._read_new({one.session for one in entries if one.session not in actors})
         unpublished = {one.session for one in entries if (one.seq, one.failed_us) not in actors[one.session].by_time}
-        await read_failures(self._access, self._names, [actors[session] for session in unpublished])
+        await kept_failures.read_failures(self._access, self._names, [actors[session] for session in unpublished])
         notes, settled = {}, {}
         sizes = {(one.session, one.seq, one.failed_us): one.kept_bytes for one in entries}
         for entry in entries:

@@ -24,7 +24,6 @@ from trilogue.commits.failures import ListedFailure, Shelf, all_lists
 from trilogue.durable.catalogue.entries import owner_of, read_catalogue
 from trilogue.durable.management import group_status
 from trilogue.durable.management.failed_calls import OpenFailedCall, PartitionFailures
-from trilogue.durable.management.group_status import FailedCounts, FailedKind, GroupStatus
 from trilogue.durable.management.unfinished_calls import FAILED, CallQuery
 
 READ_ENTRIES_MAX: Final = 1_000
@@ -62,7 +61,7 @@ class _Sample(NamedTuple):
     expires_us: int | None = None
 
 
-async def status_with_failures(client: Client, group: str) -> GroupStatus:
+async def status_with_failures(client: Client, group: str) -> group_status.GroupStatus:
     """Return `group_status.status` with the key `failed`, for which it waits longer than a health check does."""
     timeout_s = parts_of(client).links.limits.failures_count_ms / 1000
     found, failed = await asyncio.gather(group_status.status(client, group), failure_counts(client, group, timeout_s))
@@ -70,7 +69,7 @@ async def status_with_failures(client: Client, group: str) -> GroupStatus:
     return found
 
 
-async def failure_counts(client: Client, group: str, timeout_s: float = COUNT_S_MAX) -> FailedCounts | None:
+async def failure_counts(client: Client, group: str, timeout_s: float = COUNT_S_MAX) -> group_status.FailedCounts | None:
     """Return the counts, or None if they cannot be read in time. That must not fail a status."""
     with contextlib.suppress(TrilogueError, TimeoutError):
         async with asyncio.timeout(timeout_s):
@@ -83,7 +82,7 @@ async def classes_of_group(client: Client, group: str) -> dict[str, str]:
     return {name: group for name in catalogue.names if owner_of(catalogue.entries[name]) == group}
 
 
-async def _counts(client: Client, partitions: list[Partition]) -> FailedCounts:
+async def _counts(client: Client, partitions: list[Partition]) -> group_status.FailedCounts:
     samples = await asyncio.gather(*(_sample(client, *one) for one in partitions))
     drops = await asyncio.gather(*(recent_drops(*one) for one in partitions))
     kept = [*chain.from_iterable(one.failures for one in samples)]
@@ -94,7 +93,7 @@ async def _counts(client: Client, partitions: list[Partition]) -> FailedCounts:
         kind["exact"] = not any(
             entry.list_name(one.names, newest.note.shelf) in one.cut_lists for one in samples for entry in entries
         )
-    counts = FailedCounts(
+    counts = group_status.FailedCounts(
         errors=sum(kind["count"] for kind, _ in kinds if not kind["refusal"]),
         refusals=sum(kind["count"] for kind, _ in kinds if kind["refusal"]),
         exact=not any(one.cut_lists for one in samples),
@@ -133,7 +132,7 @@ async def _sample(client: Client, access: PartitionAccess, names: GroupSessionNa
 class CountedKind(NamedTuple):
     """A kind of failure, and its newest one."""
 
-    kind: FailedKind
+    kind: group_status.FailedKind
     newest: OpenFailedCall
 
 
@@ -145,7 +144,7 @@ def kinds_among(failures: Sequence[OpenFailedCall]) -> list[CountedKind]:
     found = []
     for (is_refusal, (class_name, method, error_type)), some in sorted(by_kind.items()):
         newest = max(some, key=lambda one: one.note.continuation.failed_us)
-        kind: FailedKind = {
+        kind: group_status.FailedKind = {
             "class": class_name,
             "method": method,
             "error_type": error_type,

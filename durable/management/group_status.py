@@ -19,25 +19,13 @@ from trilogue.client.client import Client, parts_of
 from trilogue.client.commit_io.partition_io import Partition, PartitionAccess, read_limits, with_all_partitions
 from trilogue.commits.commit import GroupSessionNames, HandlerCommit, Parked, unpack
 from trilogue.commits.timers import UnreadTimers
+from trilogue.durable.bookkeeping import session_lists
 from trilogue.durable.bookkeeping.checkpoints import BOOKMARK_SENDER, Checkpoint, checkpoint_of
-from trilogue.durable.bookkeeping.session_lists import (
-    PAGE_SESSIONS,
-    SessionList,
-    parked_at_erased,
-    read_from_both_ends,
-    read_reports,
-)
+from trilogue.durable.bookkeeping.session_lists import SessionList
 from trilogue.durable.catalogue.entries import catalogue_of, owner_of
+from trilogue.durable.management import observations
 from trilogue.durable.management.backlog import GRACE_S, BacklogStatus, Delay, DueAlarms, backlog_of, longest, total
-from trilogue.durable.management.observations import (
-    UNKNOWN_WORKERS,
-    ClaimedSession,
-    FailingSession,
-    Observation,
-    failing_session,
-    observe,
-    read_workers,
-)
+from trilogue.durable.management.observations import ClaimedSession, FailingSession, Observation
 from trilogue.durable.management.statuses import CallStatus
 from trilogue.durable.management.timeline.steps import Value, value_of
 from trilogue.durable.workers.group_start import pattern_conflict, read_notices
@@ -209,7 +197,7 @@ class _PartitionSurvey:
         self._actor_prefixes = tuple(f"{name}/" for name in classes)
         self._names = names
         self._begins_after: Mapping[str, int | None] = {}
-        self._present = UNKNOWN_WORKERS
+        self._present = observations.UNKNOWN_WORKERS
         self._due_by_us = 0
         self._seen: set[str] = set()
         self.workers: Mapping[str, bool] = {}
@@ -224,7 +212,7 @@ class _PartitionSurvey:
 
     async def take(self, parked_max: int | None) -> None:
         """Look at the unfinished sessions, at those with due alarms, at the handlers that sleep, and at the parked ones."""
-        self._present = await read_workers(self._access, self._names.group)
+        self._present = await observations.read_workers(self._access, self._names.group)
         self.workers, self.silent_s = self._present.workers or {}, self._present.silent_s
         self._due_by_us = wall_us() - (GRACE_S * 1_000_000 if self.workers else 0)
         access, names, limits = self._access, self._names, self._access.limits
@@ -238,10 +226,10 @@ class _PartitionSurvey:
             self.behind["oldest_s"], self.behind["oldest"] = late_s, due[0]
             self.delayed = Delay(session=due[0], for_s=late_s)
         sessions = [*self._present.blocking, *self._begins_after, *due, *await self._sleeping_handlers(sessions_max)]
-        for page in batched(sessions, PAGE_SESSIONS, strict=False):
+        for page in batched(sessions, session_lists.PAGE_SESSIONS, strict=False):
             await self._look_at([*page])
         await self._look_at_listed(parked_max)
-        for session, at_us, one in await read_reports(access, names, parked_max):
+        for session, at_us, one in await session_lists.read_reports(access, names, parked_max):
             value, age_s = value_of(one.value, SIGNAL_SHOWN_BYTES_MAX), max(0.0, (wall_us() - at_us) / 1e6)
             self.unreceived.append(
                 UnreceivedSignal(session=session, seq=one.seq, name=one.name, value=value, reason=one.reason, reported_s=age_s)
@@ -262,9 +250,9 @@ class _PartitionSurvey:
         return found[:sessions_max]
 
     async def _look_at_listed(self, parked_max: int | None) -> None:
-        page_entries = min(parked_max or PAGE_SESSIONS, PAGE_SESSIONS)
+        page_entries = min(parked_max or session_lists.PAGE_SESSIONS, session_lists.PAGE_SESSIONS)
         entries, found = 0, set[str]()
-        async with aclosing(read_from_both_ends(self._access, self._names, page_entries)) as pages:
+        async with aclosing(session_lists.read_from_both_ends(self._access, self._names, page_entries)) as pages:
             async for sessions, unread in pages:
                 await self._look_at(sessions)
                 entries += page_entries
@@ -278,11 +266,11 @@ class _PartitionSurvey:
     async def _look_at(self, page: Sequence[str]) -> None:
         sessions = [session for session in dict.fromkeys(page) if session not in self._seen]
         self._seen.update(sessions)
-        observed = await observe(self._access, self._names, sessions, self._present, self._begins_after, wall_us())
+        observed = await observations.observe(self._access, self._names, sessions, self._present, self._begins_after, wall_us())
         for session, seen in observed.items():
             self._list_if_held_up(session, seen)
         parked = {session: seen.commit.parked for session, seen in observed.items() if seen.commit.parked is not None}
-        for session in await parked_at_erased(self._access, parked):
+        for session in await session_lists.parked_at_erased(self._access, parked):
             self.parked[session]["reason"] = _ERASED  # The traceback may quote the message.
         behind, delayed = await backlog_of(self._access, self._names, observed, self._due_by_us, self._is_actor)
         self.behind, self.delayed = total(self.behind, behind), longest([self.delayed, delayed])
@@ -300,7 +288,7 @@ class _PartitionSurvey:
             )
             self.hung.append(hung if blocking is None else {**hung, "blocks_worker": True})
         elif seen.failing.steps:
-            self.failing.append(failing_session(session, seen.status, commit, waiting, seen.now_us))
+            self.failing.append(observations.failing_session(session, seen.status, commit, waiting, seen.now_us))
 
 
 def _running_event(commit: HandlerCommit, waiting: int, now_us: int) -> tuple[int | None, str | None]:

@@ -15,25 +15,18 @@ from typing import Any, Final, Literal
 
 from trilogue.actors.net.request_strategies import retry_until
 from trilogue.actors.protocol.errors import HistoryTrimmed, SessionParked, SessionRetrying, Unavailable, UsageError
-from trilogue.actors.protocol.format.handler_sessions import class_of, values_of_class
-from trilogue.actors.protocol.format.records import headers_of
+from trilogue.actors.protocol.format import handler_sessions, records
 from trilogue.actors.protocol.format.stored_kinds import COMMIT_KIND, Eraser, kinds_of_groups
 from trilogue.actors.protocol.ids import check_session, sender_id_of
 from trilogue.actors.protocol.sequencing.conditional_writes import SHARED_ID
 from trilogue.actors.runtime.clocks import wall_us
 from trilogue.client.client import Client, parts_of
-from trilogue.client.commit_io import chunk_io
+from trilogue.client.commit_io import chunk_io, partition_io
 from trilogue.client.commit_io.amending import NumberedCommit, amend_commit
 from trilogue.client.commit_io.cancelling import cancel_call
 from trilogue.client.commit_io.chunk_io import current_state
 from trilogue.client.commit_io.kept_failures import keep_work, log_time_us, publish
-from trilogue.client.commit_io.partition_io import (
-    Partition,
-    PartitionAccess,
-    with_all_partitions,
-    with_partition_for,
-    workers_of,
-)
+from trilogue.client.commit_io.partition_io import Partition, PartitionAccess, with_partition_for
 from trilogue.client.commit_io.value_review import ValueReview, classes_with_values
 from trilogue.client.reading.bulk import SeqRange
 from trilogue.commits.calls.call_messages import StoredEvent
@@ -45,8 +38,7 @@ from trilogue.commits.commit_codec import commit_of
 from trilogue.commits.failures import SKIPPED, all_kept, ended_call, error_of, note_in
 from trilogue.commits.long_calls import failing_steps_of, stop_of
 from trilogue.commits.timers import UnreadTimers
-from trilogue.durable.bookkeeping.session_lists import review_parked
-from trilogue.durable.bookkeeping.sweeping import trim_all
+from trilogue.durable.bookkeeping import session_lists, sweeping
 from trilogue.durable.catalogue.entries import owner_of, read_catalogue
 from trilogue.durable.catalogue.publishing import free_class_names
 from trilogue.durable.handlers.group import Group
@@ -118,7 +110,7 @@ async def keeping_skipped(
     timer = last.unfinished_timer
     if not timer and skipped.cursor != last.cursor + 1:
         return skipped
-    entry = (await read_catalogue(client)).entries.get(class_of(session))
+    entry = (await read_catalogue(client)).entries.get(handler_sessions.class_of(session))
     if entry is None or owner_of(entry) != names.group or (found := await _event_of(access, names, session, last)) is None:
         return skipped
     if timer and isinstance(last.timers, UnreadTimers):
@@ -152,7 +144,7 @@ async def _event_of(
     seq = commit.cursor + 1
     [runs] = await access.read([SeqRange(session, seq - 1, seq)])
     for run in runs:
-        return StoredEvent(seq, run.sender_id, run.bodies[0] or b"", next(iter(headers_of(run)), b"")), run.stored_at_us
+        return StoredEvent(seq, run.sender_id, run.bodies[0] or b"", next(iter(records.headers_of(run)), b"")), run.stored_at_us
     kept = kept_message(commit, await chunk_io.journal_of(access, names, session, commit) or ())
     return None if kept is None else (StoredEvent(seq, kept.sender_id, kept.body, kept.headers), kept.stored_at_us)
 
@@ -173,26 +165,26 @@ async def remove(client: Client, group: str) -> int:
 
     The messages stay, so a later group with the same classes or patterns handles them again, unless it begins "now".
     """
-    return await with_all_partitions(parts_of(client), group, partial(_remove, client, group))
+    return await partition_io.with_all_partitions(parts_of(client), group, partial(_remove, client, group))
 
 
 async def _remove(client: Client, group: str, partitions: list[Partition]) -> int:
     removed = 0
-    if any(await asyncio.gather(*(workers_of(*one) for one in partitions))):
+    if any(await asyncio.gather(*(partition_io.workers_of(*one) for one in partitions))):
         raise UsageError(f"{group} has workers: `trilogue handlers stop {group}` first")
     classes = [name for name, entry in (await read_catalogue(client)).entries.items() if owner_of(entry) == group]
     for access, names in partitions:  # Kept journals would hold large values.
-        await trim_all(access, all_kept(names))
+        await sweeping.trim_all(access, all_kept(names))
     for access, _ in partitions:  # This comes early, because a repeated removal would no longer find the classes.
         for name in await classes_with_values(access, classes):
-            await ValueReview(access, ()).free_all(values_of_class(name))
+            await ValueReview(access, ()).free_all(handler_sessions.values_of_class(name))
     await free_class_names(client, group)
     prefixes = [prefix for kind in kinds_of_groups(Eraser.REMOVE) if kind is not COMMIT_KIND for prefix in kind.prefixes(group)]
     for access, names in reversed(partitions):  # Partition 0 goes last, so that `groups` lists the group until the end.
-        removed += await trim_all(access, names.all_commits)
+        removed += await sweeping.trim_all(access, names.all_commits)
         for prefix in prefixes:
             if not prefix.endswith("~"):
-                await trim_all(access, prefix)
+                await sweeping.trim_all(access, prefix)
         single = [names.renamed(prefix) for prefix in prefixes if prefix.endswith("~")]
         heads = await access.heads(single)
         if not await access.write_next(names.checkpoints, heads[names.checkpoints] + 1, REMOVED):
@@ -373,6 +365,6 @@ def _changed(commit: HandlerCommit, what: Order, head: int) -> HandlerCommit | N
 async def forget_unparked(client: Client, group: str) -> None:
     async def review(partitions: list[Partition]) -> None:
         for one in partitions:
-            await review_parked(*one)
+            await session_lists.review_parked(*one)
 
-    await with_all_partitions(parts_of(client), group, review)
+    await partition_io.with_all_partitions(parts_of(client), group, review)

@@ -35,8 +35,7 @@ from trilogue.durable.handlers.limit import GrantedUse, limit_host
 from trilogue.durable.handlers.resources import Resources
 from trilogue.durable.management.reading_host import ReadingHost, WatchedCall
 from trilogue.durable.management.replayed_answers import ReplayedAnswers
-from trilogue.durable.replay import loop_hooks
-from trilogue.durable.replay.recorder import left_to_children, with_end
+from trilogue.durable.replay import loop_hooks, recorder
 from trilogue.durable.replay.step_runs import StepRun
 from trilogue.durable.retries import AWAITS_CODE, Difference
 from trilogue.durable.workers.calls.handler_call import HandlerCall
@@ -227,8 +226,8 @@ class Replay(ReadingHost):
             if (journal := await journal_of(self._access, names, self._handled.session, stored)) is not None:
                 seqs = [*takewhile(lambda seq: isinstance(seq, int), stored.call_seqs)]  # The others were still being sent.
                 commit = self._done._replace(steps=stored.steps, call_seqs=seqs)
-                journal = with_end(stored.steps, journal, stored.journal_end)
-                self._large_results = left_to_children(journal) if stored.journal_end else set()
+                journal = recorder.with_end(stored.steps, journal, stored.journal_end)
+                self._large_results = recorder.left_to_children(journal) if stored.journal_end else set()
                 return commit, journal
         return self._done, ()
 

@@ -20,8 +20,7 @@ from itertools import repeat
 from typing import Any, Final, NamedTuple
 
 from trilogue.actors.protocol.caches import BoundedCache
-from trilogue.actors.protocol.format.handler_sessions import archived_results, identity_of
-from trilogue.actors.protocol.format.headers import body_in
+from trilogue.actors.protocol.format import handler_sessions, headers
 from trilogue.actors.protocol.format.records import RUN, Run
 from trilogue.actors.protocol.ids import MOVED_HANDLER_ID, is_handler_id, sender_of
 from trilogue.client.calls.interface import ActorInterface, MethodInterface
@@ -86,8 +85,8 @@ class StoredResults:
         self._read_upto = runs[-1].first_seq + len(runs[-1].bodies) - 1 if runs else upto
         identity, _, _ = self._commit.archive or (0, 0, False)
         # The messages of other senders were left by a removed group.
-        bodies = (body for run in runs if identity_of(run.sender_id) == identity for body in run.bodies)
-        self._page = {seq: outcome for body in bodies for seq, outcome in archived_results(body).items()}
+        bodies = (body for run in runs if handler_sessions.identity_of(run.sender_id) == identity for body in run.bodies)
+        self._page = {seq: outcome for body in bodies for seq, outcome in handler_sessions.archived_results(body).items()}
         self._last_call = max(self._page, default=self._last_call)
 
 
@@ -110,7 +109,7 @@ class _Receiver:
         ):
             bodies = self.by_sender.setdefault(sender_of(run.sender_id), {})
             for n, body in enumerate(run.bodies, run.first_n):
-                bodies[rank_of(identity_of(run.sender_id)), n] = None if run.kind != RUN else body
+                bodies[rank_of(handler_sessions.identity_of(run.sender_id)), n] = None if run.kind != RUN else body
                 self.size_bytes += len(body) + ENTRY_OVERHEAD_BYTES
 
     def clear(self) -> None:
@@ -266,7 +265,7 @@ class ReplayedAnswers:
 
     async def replayed(self, message: PendingRun | None, result: CallResult) -> None:
         """Note an event that took effect, and compare its result. `message` is None for a timer."""
-        sends = [(target, body_in(one)) for target, one in result.sends]
+        sends = [(target, headers.body_in(one)) for target, one in result.sends]
         self._outputs.update(pack((sends, result.results)))
         self.has_sent = self.has_sent or bool(sends)
         call = unpack_call(message.bodies[0]) if message else None

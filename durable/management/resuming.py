@@ -23,8 +23,7 @@ from typing import Final, Literal, NamedTuple, TypedDict
 from trilogue.actors.net.request_strategies import retry_until
 from trilogue.actors.protocol.errors import NoResult, UsageError, counted
 from trilogue.actors.protocol.format.handler_sessions import class_of, values_of
-from trilogue.actors.runtime.clocks import time_of
-from trilogue.actors.runtime.tasks import for_each
+from trilogue.actors.runtime import clocks, tasks
 from trilogue.client.client import Client, parts_of
 from trilogue.client.commit_io.erased_failures import LocatedFailures, erase_chains
 from trilogue.client.commit_io.kept_failures import entries_in, failures_of, read_failures
@@ -132,8 +131,8 @@ async def resume_listed(
             if calls[at].status == PARKED:
                 results[at] = await actors[session].retry(calls[at])
 
-    await for_each(by_actor, judge, ACTORS_AT_ONCE_MAX)  # Resuming a parent changes what it says of its children.
-    await for_each(by_actor, resume, ACTORS_AT_ONCE_MAX)
+    await tasks.for_each(by_actor, judge, ACTORS_AT_ONCE_MAX)  # Resuming a parent changes what it says of its children.
+    await tasks.for_each(by_actor, resume, ACTORS_AT_ONCE_MAX)
     return [results[at] for at in range(len(calls))]
 
 
@@ -161,7 +160,7 @@ class _Actor:
             if failure is None or actor.next_seq(failure) is not None:
                 return None
             if (holder := await parents.holder_of(actor, failure)) is not None:
-                failed_at = None if holder.failure is None else time_of(holder.failure.continuation.failed_us)
+                failed_at = None if holder.failure is None else clocks.time_of(holder.failure.continuation.failed_us)
                 if (holder.actor.session, failed_at) in afresh:
                     return "closed"
             return included.omission(await parents.is_closed(actor, failure), is_refusal=False)
@@ -227,7 +226,7 @@ async def discard(client: Client, group: str, failures: Sequence[OpenFailedCall]
 
     await parts.links.layout()
     parts.links.routes.trust.need_all_rights("discard failed calls")
-    await for_each(by_actor, of_actor, ACTORS_AT_ONCE_MAX)
+    await tasks.for_each(by_actor, of_actor, ACTORS_AT_ONCE_MAX)
     gone = {_key_of(one.session, one.note) for one in failures} - spared
     await with_all_partitions(parts, group, partial(_trim_lists, gone))
     return [one for one in failures if _key_of(one.session, one.note) in spared]

@@ -37,8 +37,7 @@ from trilogue.durable.handlers.limit import GrantedUse, limit_host
 from trilogue.durable.handlers.resources import Resources
 from trilogue.durable.handlers.running_call import UnreadablePart
 from trilogue.durable.management.reading_host import ReadingHost, WatchedCall
-from trilogue.durable.replay import loop_hooks
-from trilogue.durable.replay.asyncio_internals import fail_join
+from trilogue.durable.replay import asyncio_internals, loop_hooks
 from trilogue.durable.replay.attempt import Superseded
 from trilogue.durable.replay.journal import CallJournal, Kind
 from trilogue.durable.replay.step_runs import StepRun
@@ -115,7 +114,7 @@ class _TriedCall(WatchedCall):
         self.end()
         for branch in branches:
             if not (branch.is_inside or branch.is_joining):
-                fail_join(branch, Superseded())
+                asyncio_internals.fail_join(branch, Superseded())
 
 
 class ReplayTrial(ReadingHost):

@@ -35,6 +35,7 @@ from typing import Any, Final, Protocol
 
 from trilogue.actors.protocol.errors import MessageTooLarge, UsageError
 from trilogue.durable.call_machine import CallPhase
+from trilogue.durable.replay import recorded_errors
 from trilogue.durable.replay.asyncio_internals import fail_join
 from trilogue.durable.replay.attempt_commits import AttemptCommits, CommitHost
 from trilogue.durable.replay.branches import Branch, Branches, BranchTimer
@@ -53,15 +54,7 @@ from trilogue.durable.replay.journal import (
 from trilogue.durable.replay.look_ahead import LookAhead
 from trilogue.durable.replay.matching import Record, Wanted
 from trilogue.durable.replay.premises import Premises, asking_choice
-from trilogue.durable.replay.recorded_errors import (
-    conceal,
-    describe,
-    lineage_in,
-    release_frames,
-    restore,
-    stand_in,
-    with_originals,
-)
+from trilogue.durable.replay.recorded_errors import lineage_in, restore, stand_in
 from trilogue.durable.replay.recorder import Recorder
 from trilogue.durable.replay.replay_order import BranchRequest, ReplayOrder
 from trilogue.durable.replay.stalls import PATIENCE_S, Stalls
@@ -339,7 +332,7 @@ class Attempt:
         if self.ending is not None:
             self.ending.cancel_soon()
         if (root := self.branches.root).last_error is not None:
-            release_frames(root.last_error)
+            recorded_errors.release_frames(root.last_error)
         root.last_error = root.expired = self._mistake = None
         self.compensations = Compensations()
         if self.is_straight:
@@ -401,14 +394,14 @@ class Attempt:
             if self.on_caught is not None:
                 self.on_caught()
         if branch.last_error is not None:
-            release_frames(branch.last_error)
+            recorded_errors.release_frames(branch.last_error)
         self.failures.record_sleeps()
 
     def end_request(self, request: BranchRequest, error: BaseException | None) -> None:
         branches, branch = self.branches, request.branch
         if error is not None:
             self.build_parts()
-            conceal(error)
+            recorded_errors.conceal(error)
             if not isinstance(error, asyncio.CancelledError):
                 branches.excuse()
             branch.last_error = None if self.is_closed else error
@@ -608,7 +601,7 @@ class Attempt:
 
     async def new_failure(self, request: BranchRequest, error: Exception) -> OpenFailure:
         """Wait until the branch may have this error. Raise the failure's own error next, outside of any `except` block."""
-        await self.deliver(request, entry := self.arrive(request, Kind.FAILED, describe(error)))
+        await self.deliver(request, entry := self.arrive(request, Kind.FAILED, recorded_errors.describe(error)))
         return OpenFailure(entry, entry.subject, self.compensations.replaced(error, stand_in(restore(entry.value), error)))
 
     # ------------------------------------------------------------------ the `Listener` of the branches
@@ -685,7 +678,7 @@ class FailureRecords(OpenFailures):
         """
         caught, entry = self._last_caught or (None, None)
         raised = error, *(error.exceptions if isinstance(error, BaseExceptionGroup) else ())
-        is_raised = any(one is caught for member in raised for one in with_originals(member))
+        is_raised = any(one is caught for member in raised for one in recorded_errors.with_originals(member))
         if entry is not None and is_raised:
             self._attempt.premises.revoke([JournalEntry(Kind.REVOKED, entry.subject, 0, entry.place)])
         return entry is not None and is_raised

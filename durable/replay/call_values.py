@@ -14,24 +14,15 @@ from typing import Final, NamedTuple
 
 from trilogue.actors.protocol.errors import UsageError
 from trilogue.actors.protocol.format.headers import Content, HeadedBody, body_in
+from trilogue.commits.calls import large_values
 from trilogue.commits.calls.call_messages import Arguments, CallMessage, pack_call, unpack_call
 from trilogue.commits.calls.continuations import CONTINUED, continuing, without_continuation
-from trilogue.commits.calls.large_values import (
-    LARGE_ARGUMENTS,
-    DetachedArguments,
-    LargeValue,
-    ValueRef,
-    detach_arguments,
-    detach_outcome,
-    ref_of_body,
-    ref_of_outcome,
-    unpack_ref,
-)
+from trilogue.commits.calls.large_values import DetachedArguments, LargeValue, ValueRef, ref_of_body, ref_of_outcome
 from trilogue.values.large.size_bounds import arguments_too_large, result_too_large
 from trilogue.values.value_format import VALUE_BYTES_MAX
 
 DETACHED_BYTES_MIN: Final = 256  # A reference would save too little of a smaller value.
-REFERENCE_MARK: Final = LARGE_ARGUMENTS.encode()  # A body without these bytes has no reference.
+REFERENCE_MARK: Final = large_values.LARGE_ARGUMENTS.encode()  # A body without these bytes has no reference.
 
 Send = tuple[str, Content]
 
@@ -106,7 +97,7 @@ class CallValues:
     def _detach_result(self, results: dict[int, bytes], seq: int) -> int:
         if len(results[seq]) > VALUE_BYTES_MAX:
             raise result_too_large(self._session, seq, len(results[seq]))
-        results[seq], value = detach_outcome(results[seq])
+        results[seq], value = large_values.detach_outcome(results[seq])
         self._add(value)
         return len(results[seq])
 
@@ -115,7 +106,7 @@ class CallValues:
         return len(content)
 
     def _detach_arguments(self, arguments: Arguments) -> Arguments:
-        reference, value = detach_arguments(arguments)
+        reference, value = large_values.detach_arguments(arguments)
         self._add(value)
         return reference
 
@@ -127,9 +118,9 @@ class CallValues:
 
     def discard(self, reference: Arguments) -> None:
         """Free the `detached` arguments of a call that will not leave."""
-        packed = reference[LARGE_ARGUMENTS]
+        packed = reference[large_values.LARGE_ARGUMENTS]
         assert isinstance(packed, bytes)
-        self._take(unpack_ref(packed))
+        self._take(large_values.unpack_ref(packed))
 
     def take_writes(self, results: Mapping[int, bytes], sends: Sequence[Send]) -> tuple[ValueWrite, ...]:
         """Return what must be written before a commit with these results and sends."""

@@ -13,25 +13,8 @@ from weakref import WeakSet
 
 from trilogue.actors.protocol.errors import UsageError
 from trilogue.client.handler_writes import running_handler
-from trilogue.durable.replay.asyncio_internals import (
-    SLEEP_MODULE,
-    TIMER_MODULES,
-    arguments_of,
-    error_of,
-    has_returned,
-    in_one_order,
-    intercept_cancel,
-    intercept_sets,
-    intercept_task_factory,
-    intercept_threads,
-    intercept_timers,
-    intercept_uncancel,
-    module_of,
-    ranked_task,
-    release_error,
-    repair_task_groups,
-    task_creator,
-)
+from trilogue.durable.replay import asyncio_internals
+from trilogue.durable.replay.asyncio_internals import TIMER_MODULES, arguments_of, intercept_task_factory, ranked_task
 from trilogue.durable.replay.branches import SLEEPS_IN_A_ROW_MAX, Branch, Branches, BranchTimer, current_task
 from trilogue.durable.replay.step_runs import current_run, follow_thread
 
@@ -78,7 +61,7 @@ class Scope:
         if self.branches is None:
             self.branches = Branches(self._task, self._began_s, self.outer_error)
             if self._task is not None:
-                intercept_cancel(self._task, self.cancelling)
+                asyncio_internals.intercept_cancel(self._task, self.cancelling)
         return self.branches
 
     def cancelling(self, task: asyncio.Task[Any]) -> None:
@@ -87,7 +70,7 @@ class Scope:
                 self.branches.excuse()
             else:
                 self.branches.expressions.task_cancelled(task)
-                intercept_uncancel(task, self._uncancelled)
+                asyncio_internals.intercept_uncancel(task, self._uncancelled)
             self.branches.note_cancellation(task)
 
     def _uncancelled(self, task: asyncio.Task[Any]) -> None:
@@ -96,11 +79,11 @@ class Scope:
             self.branches.passed_cancellation(branch)
 
     def branch_ended(self, branch: Branch, task: asyncio.Task[Any]) -> None:
-        if self.branches is not None and not has_returned(task):
-            self.branches.note_failure(branch, error_of(task))
+        if self.branches is not None and not asyncio_internals.has_returned(task):
+            self.branches.note_failure(branch, asyncio_internals.error_of(task))
             if not task.cancelled():
                 self.branches.excuse()
-        release_error(task)
+        asyncio_internals.release_error(task)
 
     @property
     def is_handling(self) -> bool:
@@ -130,9 +113,9 @@ class Scope:
         if current_run.get() is not None or task in (self._seen or ()):
             return None
         self.note_task(task)
-        if (module := module_of(task)) is None or module.startswith("trilogue."):
+        if (module := asyncio_internals.module_of(task)) is None or module.startswith("trilogue."):
             return None
-        intercept_cancel(task, self.cancelling)
+        asyncio_internals.intercept_cancel(task, self.cancelling)
         return self.own_branches().current()
 
 
@@ -145,15 +128,19 @@ def running_context() -> Any:
 def install(loop: asyncio.AbstractEventLoop) -> None:
     """Observe the loop's new tasks, timers and threads, and repair its sets and task groups, unless that is already done."""
     intercept_task_factory(loop, lambda factory: factory if isinstance(factory, _TaskFactory) else _TaskFactory(factory))
-    intercept_timers(loop, _set_timer)
-    intercept_threads(loop, follow_thread)
-    intercept_sets(_new_set)
-    repair_task_groups(loop)
+    asyncio_internals.intercept_timers(loop, _set_timer)
+    asyncio_internals.intercept_threads(loop, follow_thread)
+    asyncio_internals.intercept_sets(_new_set)
+    asyncio_internals.repair_task_groups(loop)
 
 
 def _new_set(members: Iterable[Any] = ()) -> set[Any]:
     scope = _scope.get()
-    return set(members) if scope is None or scope.running_branch() is None else in_one_order(members, arguments_of)
+    return (
+        set(members)
+        if scope is None or scope.running_branch() is None
+        else asyncio_internals.in_one_order(members, arguments_of)
+    )
 
 
 def _set_timer(
@@ -168,7 +155,7 @@ def _set_timer(
     if scope is not None and not options:
         due_s, callback, *values = arguments
         if (module := getattr(callback, "__module__", "")) in TIMER_MODULES and (branch := scope.running_branch()):
-            is_sleep = module == SLEEP_MODULE
+            is_sleep = module == asyncio_internals.SLEEP_MODULE
             if not is_sleep or branch.fired < SLEEPS_IN_A_ROW_MAX:
                 branches = scope.own_branches()
                 fire = partial((context or copy_context()).run, callback, *values)
@@ -187,7 +174,7 @@ class _TaskFactory:
     def __call__(self, loop: asyncio.AbstractEventLoop, work: Any, /, **options: Any) -> Any:
         if (scope := _scope.get()) is None and self._is_eager is False:
             return self._create(loop, work, options)
-        module = task_creator()
+        module = asyncio_internals.task_creator()
         create = self._create_lazily if module.startswith("trilogue.") else self._create
         if scope is None:
             return create(loop, work, options)
@@ -199,7 +186,7 @@ class _TaskFactory:
         if parent is not None:
             branch = scope.own_branches().spawn(parent, task, getattr(work, "__name__", ""))
             task.add_done_callback(partial(scope.branch_ended, branch))
-            intercept_cancel(task, scope.cancelling)
+            asyncio_internals.intercept_cancel(task, scope.cancelling)
             branch.is_own = is_own
             branch.is_followed = (context := options.get("context")) is None or context.get(_scope) is scope
         return task

@@ -25,31 +25,15 @@ from typing import TYPE_CHECKING, Any, Final
 from trilogue.actors.protocol.errors import MessageTooLarge, TerminalError
 from trilogue.client.calls.unfinished import UNAWAITED_STEP, OpenExpression
 from trilogue.commits.commit import unpack
-from trilogue.durable.replay.asyncio_internals import intercept_cancel
+from trilogue.durable.replay import asyncio_internals, journal, step_runs
 from trilogue.durable.replay.attempt import Attempt, AttemptHost, Superseded
 from trilogue.durable.replay.attempt_timeouts import attempt_timeout
 from trilogue.durable.replay.code_changes import FormerNames
 from trilogue.durable.replay.inputs import NO_EXEMPTIONS, Exemptions, Inputs, StoredInputs
-from trilogue.durable.replay.journal import (
-    LARGE_RESULT_BYTES,
-    REQUESTED,
-    RETURNED,
-    CallTooLong,
-    JournalEntry,
-    Kind,
-    StepResult,
-)
+from trilogue.durable.replay.journal import CallTooLong, JournalEntry, Kind, StepResult
 from trilogue.durable.replay.recorded_errors import release_frames, thawed
 from trilogue.durable.replay.replay_order import BranchRequest
-from trilogue.durable.replay.step_runs import (
-    FailedRun,
-    RunListener,
-    StepRun,
-    WithOwnVariables,
-    WorkingStep,
-    cancel_again,
-    current_run,
-)
+from trilogue.durable.replay.step_runs import FailedRun, RunListener, StepRun, WithOwnVariables, WorkingStep
 from trilogue.durable.retries import RETURN_A_VALUE, RetryPolicy, attempts_allowed_by
 from trilogue.values.comparing.surroundings import Surroundings
 from trilogue.values.large.size_bounds import FarTooLarge, pack_primitive
@@ -197,7 +181,7 @@ class Steps:
         return expression.awaits(running)
 
     def has_begun(self, name: str) -> bool:
-        return any(self.attempt.journal.get(kind, name) is not None for kind in (REQUESTED, RETURNED))
+        return any(self.attempt.journal.get(kind, name) is not None for kind in (journal.REQUESTED, journal.RETURNED))
 
     @property
     def requested(self) -> Container[str]:
@@ -217,7 +201,7 @@ class Steps:
             if not use.has_returned and name in attempt.journal.failures:
                 self._compare(name, work, attempt.failures.next_failure(name))
                 await attempt.replay_failure(request, f"step {name!r}")
-            if attempt.is_straight or (recorded := attempt.journal.get(RETURNED, name)) is None:
+            if attempt.is_straight or (recorded := attempt.journal.get(journal.RETURNED, name)) is None:
                 entry, result = await self._work(request, name, work, retry)
                 is_new = True
             else:
@@ -236,7 +220,7 @@ class Steps:
                 result = self._loaded(name, StepResult(*entry.value))
             use.has_returned = True
             if not attempt.is_straight and (late := attempt.journal.get(Kind.LATE, name)) and request.branch.task is not None:
-                cancel_again(request.branch.task, late.value)
+                step_runs.cancel_again(request.branch.task, late.value)
             if is_new:
                 attempt.commits.step_returned()
         except BaseException as error:
@@ -258,7 +242,7 @@ class Steps:
 
     def _use_of(self, name: str, work: partial[Any]) -> _Use:
         self.attempt.check()
-        outer = current_run.get()
+        outer = step_runs.current_run.get()
         if (use := self._uses.get(name)) is None:
             use = self._uses[name] = _Use()
         elif use.is_running or use.has_returned:
@@ -288,7 +272,7 @@ class Steps:
 
     def _is_within_another(self, name: str) -> bool:
         """Return whether an earlier attempt has run this step within one that is not running now."""
-        requested, outer = self.attempt.journal.requested, current_run.get()
+        requested, outer = self.attempt.journal.requested, step_runs.current_run.get()
         if name not in requested or requested[name].place:
             return False
         return outer is None or next((one for one in requested if one in (name, outer.name)), name) == name
@@ -301,7 +285,7 @@ class Steps:
         self._compare(name, work, name)
         if self.attempt.journal.get(Kind.DIGESTS, "") is not None and (changes := self._watching(work)) is not None:
             changes.skipped(name, work, _program_of(work))
-        if self.listener is not None and (outer := current_run.get()) is not None:
+        if self.listener is not None and (outer := step_runs.current_run.get()) is not None:
             self.listener.step_reused(StepRun(name, outer))
         return recorded
 
@@ -323,8 +307,8 @@ class Steps:
         await attempt.commits.prepare_work()
         attempt.check()
         if (task := request.branch.task) is not None and type(task.cancel) is not partial:  # It is not intercepted yet.
-            intercept_cancel(task)
-        step = attempt.working[name] = WorkingStep((self._event, name), task, current_run.get())
+            asyncio_internals.intercept_cancel(task)
+        step = attempt.working[name] = WorkingStep((self._event, name), task, step_runs.current_run.get())
         changes = None if request.is_nested else self._watching(work)
         before = changes and changes.before(name, work, _program_of(work))
         failure = None
@@ -370,7 +354,7 @@ class Steps:
             attempt.recorder.add(JournalEntry(Kind.ALTERED, name, 0, changed))
             attempt.mistake(_changed_text(name, changed))  # The handler gets it in place of the result.
         stored, loaded = self._stored(name, result)
-        entry = attempt.arrive(request, RETURNED, stored)
+        entry = attempt.arrive(request, journal.RETURNED, stored)
         if self.changes is not None and not (request.is_nested or attempt.is_closed):
             self.changes.step_ended(name, returned)
         if is_cut:
@@ -392,7 +376,7 @@ class Steps:
         if step.is_closed or self.attempt.machine.is_over:
             raise Superseded
         run = step.run = StepRun(name, step.outer, step)
-        current_run.set(run)
+        step_runs.current_run.set(run)
         in_step.set(True)
         decimal.setcontext(decimal.getcontext().copy())  # Programs change it in place.
         self.runs.add(run)
@@ -450,7 +434,7 @@ class Steps:
                 self.attempt.lacks_room(_unstorable(name), error)
             reason = over_limit_text("it", error.size_bytes) if isinstance(error, FarTooLarge) else str(error)
             return StepResult(UNSTORABLE + reason[:_REASON_CHARS_MAX].encode(errors="replace")), _NOT_LOADED
-        return _new(StepResult, (packed, None)), _NOT_LOADED if size_bytes > LARGE_RESULT_BYTES else loaded
+        return _new(StepResult, (packed, None)), _NOT_LOADED if size_bytes > journal.LARGE_RESULT_BYTES else loaded
 
     def _loaded(self, name: str, stored: StepResult) -> Any:
         if stored.packed.startswith(UNSTORABLE):

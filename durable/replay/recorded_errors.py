@@ -21,20 +21,8 @@ from types import FrameType, TracebackType
 from typing import Any, Final
 
 from trilogue.commits.calls.outcomes import error_of_failure, failure_behind, failure_in
-from trilogue.values.exceptions import (
-    PART_BYTES_MAX,
-    fields_of,
-    lineage_of,
-    look_alike,
-    members_of,
-    packed_args,
-    packed_details,
-    packed_fields,
-    packed_objects,
-    rebuilt,
-    restore_fields,
-    text_of,
-)
+from trilogue.values import exceptions
+from trilogue.values.exceptions import lineage_of, look_alike, packed_details, packed_fields, packed_objects, text_of
 
 _RECORD_FIELDS: Final = 5
 REVEALED_DEPTH_MAX: Final = 64  # The further causes of an error are shown as the handler sees them.
@@ -45,24 +33,24 @@ def describe(error: BaseException) -> list[Any]:
 
     If the error is the `CallFailed` of a call that the step has made, that call's outcome is appended.
     """
-    text = text_of(error, PART_BYTES_MAX, type(error).__name__)
+    text = text_of(error, exceptions.PART_BYTES_MAX, type(error).__name__)
     if isinstance(error, BaseExceptionGroup):
-        text = text_of(error.message, PART_BYTES_MAX)  # `restore` adds the number of sub-exceptions again.
-    fields = fields_of(error)
+        text = text_of(error.message, exceptions.PART_BYTES_MAX)  # `restore` adds the number of sub-exceptions again.
+    fields = exceptions.fields_of(error)
     failure = failure_behind(error)
     if failure is not None:
         fields.pop("_failure", None)
     packed = packed_fields(fields) | packed_objects(fields) | (packed_details(error, fields) if failure is None else {})
-    record = [lineage_of(error), text, packed_args(error), packed, [*map(describe, members_of(error))]]
+    record = [lineage_of(error), text, exceptions.packed_args(error), packed, [*map(describe, exceptions.members_of(error))]]
     return record if failure is None else [*record, failure.to_outcome()]
 
 
 def restore(record: list[Any]) -> Exception:
     names, text, args, fields, members = record[:_RECORD_FIELDS]
     if len(record) > _RECORD_FIELDS and (failure := failure_in(record[_RECORD_FIELDS])) is not None:
-        restore_fields(error := error_of_failure(failure, is_replayed=True), fields)
+        exceptions.restore_fields(error := error_of_failure(failure, is_replayed=True), fields)
         return error
-    return rebuilt(names, text, args, fields, [*map(restore, members)], is_replayed=True)
+    return exceptions.rebuilt(names, text, args, fields, [*map(restore, members)], is_replayed=True)
 
 
 def lineage_in(record: list[Any]) -> list[str]:
@@ -103,7 +91,7 @@ def stand_in[E: BaseException](error: E, original: BaseException | None = None, 
         hidden.__original__, hidden.__notes__ = original, []
         BaseException.__setattr__(error, "__dict__", hidden)
         BaseException.__setattr__(error, "__suppress_context__", True)  # Python's context depends on how a task was woken.
-        for member, its_original in zip(_members(error), chain(members_of(original), repeat(None)), strict=False):
+        for member, its_original in zip(_members(error), chain(exceptions.members_of(original), repeat(None)), strict=False):
             stand_in(member, its_original)
     if note:
         hidden.__notes__.append(note)

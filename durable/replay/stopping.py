@@ -28,20 +28,12 @@ from contextvars import Context
 from typing import Any, Final
 
 from trilogue.actors.protocol.limits import FixedLimits
-from trilogue.durable.replay.asyncio_internals import (
-    Waiting,
-    awaited_by,
-    is_shielded,
-    may_proceed,
-    own_frames,
-    shielded_by,
-    waiting_of,
-)
+from trilogue.durable.replay import asyncio_internals, old_journals
+from trilogue.durable.replay.asyncio_internals import Waiting, is_shielded, may_proceed, own_frames, waiting_of
 from trilogue.durable.replay.attempt import Attempt, Superseded
 from trilogue.durable.replay.branches import Branch, current_task
 from trilogue.durable.replay.code_positions import await_position
 from trilogue.durable.replay.journal import JournalEntry, Kind
-from trilogue.durable.replay.old_journals import await_position_by_line
 from trilogue.durable.replay.replay_order import Gate
 from trilogue.durable.replay.stalls import PATIENCE_S
 from trilogue.durable.replay.step_runs import interrupt, is_task_cancelled
@@ -61,7 +53,7 @@ class Compensation:
         self._waived: set[asyncio.Task[Any]] = set()  # The operator has chosen to continue without them.
         self._gone_on: set[Branch] = set()
         branches = attempt.branches.by_task.values()
-        self._shielded = {task for one in branches for task in shielded_by(awaited_by(one))}
+        self._shielded = {task for one in branches for task in asyncio_internals.shielded_by(asyncio_internals.awaited_by(one))}
         self._shielded |= {one.task for one in branches if is_shielded(one.task)}
         attempt.compensation = self
 
@@ -164,9 +156,9 @@ class Stop:
             return self._catch_up_s <= 0 or not any(may_proceed(one, branches) for one in branches.by_task.values())
         is_busy = not root.is_inside and waiting_of(root, branches) is Waiting.OTHER
         frames = own_frames(root) if is_busy else ()
-        if not is_busy or self._entry.value in (await_position(frames), await_position_by_line(frames)):
+        if not is_busy or self._entry.value in (await_position(frames), old_journals.await_position_by_line(frames)):
             return True
-        if (future := awaited_by(root)) is not None and future is not self._watched:
+        if (future := asyncio_internals.awaited_by(root)) is not None and future is not self._watched:
             self._watched = future  # The next position may be the right one, and may not last until the next look.
             future.add_done_callback(lambda _: self._attempt.order.stir(), context=Context())
         return False

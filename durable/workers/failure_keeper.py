@@ -7,18 +7,10 @@ from typing import Final
 from trilogue.actors.protocol.errors import TerminalError
 from trilogue.actors.protocol.ids import is_handler_id, sender_of
 from trilogue.actors.runtime.clocks import wall_us
+from trilogue.client.commit_io import kept_failures, resuming
 from trilogue.client.commit_io.erased_failures import check_published, check_written, is_withdrawn, removals_of
-from trilogue.client.commit_io.kept_failures import (
-    NotesCache,
-    append,
-    keep_work,
-    publish,
-    read_failures,
-    read_published,
-    read_work,
-)
+from trilogue.client.commit_io.kept_failures import NotesCache, keep_work, publish
 from trilogue.client.commit_io.partition_io import PartitionAccess, retry_forever, with_partition_for
-from trilogue.client.commit_io.resuming import was_resumed
 from trilogue.client.direct.value_store import ValueNote, ValueUse
 from trilogue.client.parts import ClientParts
 from trilogue.commits.calls.call_messages import unpack_call
@@ -72,18 +64,18 @@ class FailureKeeper:
         """Keep a chain's outcome for as long as its parent may ask for that, which may outlast the notes."""
         assert settled.outcome is not None
         chain, actor = settled.continuation, self._notes.of(names, session)
-        await read_published(access, names, [actor])
+        await kept_failures.read_published(access, names, [actor])
         if (ref := ref_of_outcome(settled.outcome)) is not None:
             await access.parts.values.add_note(session, ref, ValueNote(ValueUse.RESULT, settled.seq, chain.sender))
         kept = [KeptOutcome(of_chain(seq), chain.sender, settled.outcome) for seq in actor.seqs_of(chain) - {settled.seq}]
-        await append(access, names.kept_outcomes(session), pack(kept))
+        await kept_failures.append(access, names.kept_outcomes(session), pack(kept))
 
     async def close(self, effect: CloseFailuresEffect, parts: ClientParts) -> None:
         """Note that the session's call has acted on the failures of its own children."""
 
         async def close_some(some: list[FailedChild], access: PartitionAccess, names: GroupSessionNames) -> None:
             actor = self._notes.of(names, some[0].session)
-            await read_failures(access, names, [actor])
+            await kept_failures.read_failures(access, names, [actor])
             for child in some:
                 failure = actor.by_time.get((child.continuation.failed_seq, child.continuation.failed_us))
                 if failure is not None and not actor.is_closed(failure):
@@ -108,7 +100,7 @@ class FailureKeeper:
         session, chain = effect.handled.session, effect.continuation
         removals = await removals_of(access, names, session, [chain.seq, chain.failed_seq])
         actor = ActorFailures(session) if removals.touch([chain.seq, chain.failed_seq]) else self._notes.of(names, session)
-        await read_published(access, names, [actor])
+        await kept_failures.read_published(access, names, [actor])
         last = actor.last_end(chain)
         if last is not None and last.kind == NoteKind.SETTLED:
             await _share_outcome(access, effect, last)
@@ -117,14 +109,14 @@ class FailureKeeper:
             return lost_chain(session, chain)
         is_parents = is_handler_id(effect.event.sender_id)
         has_expired = last is None or (is_parents and not last.is_kept(wall_us() - GRACE_US))
-        if is_parents and has_expired and await was_resumed(access, names, session, chain):
+        if is_parents and has_expired and await resuming.was_resumed(access, names, session, chain):
             for outcome in (await find_kept(access, names, session, [of_chain(chain.failed_seq)])).values():
                 return FailureNote(NoteKind.SETTLED, chain, outcome=outcome)
             return ResumedLongAgo(session, chain)
         signals, newest = [] if last is None else actor.signals_since(last), actor.newest_failure(chain)
         if is_parents and newest is not None and actor.is_called_off(newest) and all(one.name != STOP for one in signals):
             return called_off(newest)
-        work = None if last is None or has_expired else await read_work(access, names, session, last)
+        work = None if last is None or has_expired else await kept_failures.read_work(access, names, session, last)
         if last is None or work is None or (chain.has_journal and not last.has_begun):
             return without_chain(session, effect.event.sender_id, chain, wall_us())
         if actor.next_seq(last) is None:

@@ -57,9 +57,8 @@ from trilogue.durable.catalogue.publishing import check_class_names, publish_cla
 from trilogue.durable.handlers.group import Group
 from trilogue.durable.handlers.limit import GrantedUse, limit_host, warn_if_held
 from trilogue.durable.handlers.resources import Resources, opened
-from trilogue.durable.replay import loop_hooks
+from trilogue.durable.replay import loop_hooks, recorded_errors
 from trilogue.durable.replay.assumptions import check_assumptions
-from trilogue.durable.replay.recorded_errors import release_frames
 from trilogue.durable.replay.step_runs import StepWrapper
 from trilogue.durable.retries import is_expected
 from trilogue.durable.workers.awaiting.call_outcomes import CallOutcomes
@@ -709,7 +708,7 @@ class _PartitionWorker:
                 logger.warning(text, handled.sender, what, HOW_TO_RESUME, failure.reason, extra=brief)
         dispatcher.call_reported(handled, result)
         if result is not None and result.error is not None:
-            release_frames(result.error)
+            recorded_errors.release_frames(result.error)
 
     def warn(self, key: str, text: str) -> None:
         self._worker.notices.warn(key, text)

@@ -10,19 +10,8 @@ from enum import Enum
 from functools import lru_cache
 from typing import Any
 
-from trilogue.values.class_changes.names import (
-    BITS,
-    FIELDS,
-    HELD,
-    HELD_KEY,
-    MEMBER,
-    Names,
-    field_path,
-    is_named_tuple,
-    names_of,
-    spellings_in,
-    with_named_parts,
-)
+from trilogue.values.class_changes import names as stored_names
+from trilogue.values.class_changes.names import BITS, FIELDS, Names, field_path, is_named_tuple
 from trilogue.values.libraries.arrays import has_objects, is_array
 from trilogue.values.type_hints.hints import CLASSES_CACHED_MAX, COLLECTIONS, Hint, is_record
 from trilogue.values.type_hints.models import hints_within, record_of
@@ -41,12 +30,12 @@ def declares_names(hint: Hint) -> bool:
 def held_marks(value: Any, fields: Iterable[str] | None = None) -> dict[int, Mark]:
     """Return the marks that keep the names within a value, or only within these of its fields."""
     held = _distinct(one for one, _ in _named_in(value, "", fields))
-    return {HELD_KEY: [None, {HELD: held}, None]} if held else {}
+    return {stored_names.HELD_KEY: [None, {stored_names.HELD: held}, None]} if held else {}
 
 
 def check_held(value: Any, marks: Any) -> None:
     """Raise `BadValue` if the value contradicts the result of `held_marks` for the value that was stored."""
-    _check(value, marks[HELD_KEY][1][HELD])
+    _check(value, marks[stored_names.HELD_KEY][1][stored_names.HELD])
 
 
 def check_converted(value: Any, data: Any, mark: Mark) -> None:
@@ -54,11 +43,11 @@ def check_converted(value: Any, data: Any, mark: Mark) -> None:
     stored: list[Held] = []
 
     def collect(part: Any, rest: Mark, names: Names, path: str) -> tuple[Any, Mark]:
-        held: list[Held] = names.get(HELD, [["", part if type(part) in PRIMITIVES else None, names]])
+        held: list[Held] = names.get(stored_names.HELD, [["", part if type(part) in PRIMITIVES else None, names]])
         stored.extend([path + inner, *others] for inner, *others in held)
         return part, rest
 
-    with_named_parts(data, mark, collect)
+    stored_names.with_named_parts(data, mark, collect)
     if stored:
         _check(value, _distinct(stored))
 
@@ -87,7 +76,7 @@ def _agree(old: Names, new: Names) -> bool:
 
 
 def _members_in(names: Names) -> list[list[str]]:
-    return [*map(spellings_in, names[BITS].values() if BITS in names else [names[MEMBER]])]
+    return [*map(stored_names.spellings_in, names[BITS].values() if BITS in names else [names[stored_names.MEMBER]])]
 
 
 def _contradiction(old: Names, part: Any) -> BadValue:
@@ -105,7 +94,7 @@ def _named_in(value: Any, path: str, fields: Iterable[str] | None = None) -> Ite
     if cls in PRIMITIVES:
         return
     if isinstance(value, Enum):
-        if (names := names_of(value)) is not None:
+        if (names := stored_names.names_of(value)) is not None:
             yield [path, value.value if type(value.value) in PRIMITIVES else None, names], value
     elif is_record(cls):
         record = record_of(cls, cls, False)

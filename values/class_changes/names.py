@@ -17,18 +17,7 @@ from enum import Enum, Flag
 from functools import lru_cache
 from typing import Any, Final
 
-from trilogue.values.value_format import (
-    DECLARED,
-    INPUT,
-    MARKED_STARTS,
-    PLACES,
-    SEALED,
-    VALIDATED,
-    Mark,
-    join,
-    pack_exact,
-    split,
-)
+from trilogue.values import value_format
 
 MEMBER: Final = "m"
 BITS: Final = "b"
@@ -39,11 +28,11 @@ HELD_KEY: Final = -2
 """The key of the mark with `HELD`, among the marks of a class's fields or of a table."""
 MEMBERS_CACHED_MAX: Final = 16_384
 _KEYS: Final = (MEMBER, BITS, FIELDS, HELD)
-_REMOVED_KEYS: Final = frozenset((*_KEYS, STAND_IN, PLACES))
-_PACKED_KEYS: Final = [*map(pack_exact, _REMOVED_KEYS)]
+_REMOVED_KEYS: Final = frozenset((*_KEYS, STAND_IN, value_format.PLACES))
+_PACKED_KEYS: Final = [*map(value_format.pack_exact, _REMOVED_KEYS)]
 
 type Names = dict[str, Any]
-type Change = Callable[[Any, Mark, Names, str], tuple[Any, Mark]]
+type Change = Callable[[Any, value_format.Mark, Names, str], tuple[Any, value_format.Mark]]
 """Gets a part's data, its mark without its names, those names, and the fields that lead to it. Returns its data and mark."""
 
 
@@ -78,46 +67,46 @@ def spellings_in(stored: Any) -> list[str]:
     return stored if type(stored) is list else [stored]
 
 
-def may_have_names(mark: Mark) -> bool:
+def may_have_names(mark: value_format.Mark) -> bool:
     """Return False if the mark has no names at any depth. This is much faster than walking it."""
     if mark is None:
         return False
-    packed = pack_exact(mark)
+    packed = value_format.pack_exact(mark)
     return any(key in packed for key in _PACKED_KEYS)
 
 
-def needs_stand_in(mark: Mark) -> bool:
+def needs_stand_in(mark: value_format.Mark) -> bool:
     """Return False if no part of the value may need a stand-in for its class."""
-    return pack_exact(STAND_IN) in pack_exact(mark)
+    return value_format.pack_exact(STAND_IN) in value_format.pack_exact(mark)
 
 
 def without_names(packed: bytes) -> bytes:
     """Return a serialized value without its names. Digests of this are stored. Any other bytes stay as they are."""
-    if packed[:1] in MARKED_STARTS:
+    if packed[:1] in value_format.MARKED_STARTS:
         with contextlib.suppress(Exception):  # A caller can store any bytes.
-            data, mark = split(packed)
+            data, mark = value_format.split(packed)
             if may_have_names(mark):
-                return join(data, bare_mark(data, mark), sealed=packed[:1] == SEALED)
+                return value_format.join(data, bare_mark(data, mark), sealed=packed[:1] == value_format.SEALED)
     return packed
 
 
-def bare_mark(data: Any, mark: Mark) -> Mark:
+def bare_mark(data: Any, mark: value_format.Mark) -> value_format.Mark:
     _, bare = with_named_parts(data, mark, lambda part, rest, names, path: (part, rest))
     return bare
 
 
-def with_named_parts(data: Any, mark: Mark, change: Change) -> tuple[Any, Mark]:
+def with_named_parts(data: Any, mark: value_format.Mark, change: Change) -> tuple[Any, value_format.Mark]:
     """Return a stored value in which `change` has replaced each part that has names, the innermost first."""
     return _changed(data, mark, change, "") if may_have_names(mark) else (data, mark)
 
 
-def _changed(data: Any, mark: Mark, change: Change, path: str) -> tuple[Any, Mark]:
+def _changed(data: Any, mark: value_format.Mark, change: Change, path: str) -> tuple[Any, value_format.Mark]:
     if mark is None:
         return data, None
     tag, detail, marks = mark
-    if tag in (DECLARED, INPUT, VALIDATED):
-        data, inner = _changed(data, detail[1] if tag == DECLARED else detail, change, path)
-        return data, [tag, [detail[0], inner] if tag == DECLARED else inner, marks]
+    if tag in (value_format.DECLARED, value_format.INPUT, value_format.VALIDATED):
+        data, inner = _changed(data, detail[1] if tag == value_format.DECLARED else detail, change, path)
+        return data, [tag, [detail[0], inner] if tag == value_format.DECLARED else inner, marks]
     details = detail if type(detail) is dict else {}
     if "attributes" in details:
         attributes, attribute_marks = details["attributes"]

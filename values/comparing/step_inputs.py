@@ -28,18 +28,8 @@ import msgpack
 import pydantic
 
 from trilogue.values.collections.references import DURABLE_CLASSES
-from trilogue.values.comparing.digests import (
-    UNSTORABLE,
-    ContentsReader,
-    checksum_of,
-    is_record_class,
-    is_secret_name,
-    joined,
-    packed,
-    record_fields,
-    shown_value,
-    visible_fields,
-)
+from trilogue.values.comparing import digests
+from trilogue.values.comparing.digests import UNSTORABLE, ContentsReader, checksum_of, record_fields
 from trilogue.values.comparing.functions import FIELD_ITEMS_MAX, InputFinder, StepInput, literals_of, parameters_of
 from trilogue.values.comparing.input_parts import NO_CONTENTS, Change, InputPart, Role, changes_between
 from trilogue.values.comparing.surroundings import Surroundings
@@ -129,7 +119,7 @@ class ShapedReader(ContentsReader):
         """Return the contents of a default, or `...` if only a call of its factory could tell."""
         if type(default) is _Factory:
             make = default.make
-            if isinstance(make, type) and is_record_class(make):
+            if isinstance(make, type) and digests.is_record_class(make):
                 return {"record": [(self._classes.get(make) or self._learn(make)).shape.name, {}]}
             code = getattr(make, "__code__", None)
             is_literal = code is not None and not (code.co_names or code.co_freevars or code.co_argcount)
@@ -290,7 +280,7 @@ class InputsReading:
         checksums: dict[str, int | None] = {field: checksum_of(one) for field, one in read.items() if one is not UNSTORABLE}
         checksums |= dict.fromkeys(exempt)
         shown = "…" if exempt or role == Role.ACTOR else self._show(value, name)
-        visible = {} if name is None or is_secret_name(name) else visible_fields(value)
+        visible = {} if name is None or digests.is_secret_name(name) else digests.visible_fields(value)
         texts = {field: self._show(one, field) for field, one in visible.items() if checksums.get(field) is not None}
         named = {field: (one, texts.get(field, "…") if field else type(value).__name__) for field, one in checksums.items()}
         return InputPart(label, role, checksum_of(checksums), shown, False, named)
@@ -298,14 +288,14 @@ class InputsReading:
     def _show(self, value: Any, name: str | None) -> str:
         if name is None:
             return ""
-        text = shown_value(value, name) if self._room > 0 else "…"
+        text = digests.shown_value(value, name) if self._room > 0 else "…"
         self._room -= len(text)
         return text
 
     @property
     def preview(self) -> str:
         """The beginning of the inputs. It shows neither the actor nor what does not count."""
-        return joined(self._shown)
+        return digests.joined(self._shown)
 
     def before_run(self) -> bytes:
         """Return the digest for a step that has not returned."""
@@ -326,7 +316,7 @@ class InputsReading:
         parts = [InputPart(label, one.role, None) if label in changing else one for label, one in self._parts.items()]
         kept = [one for one in parts if one.role != Role.DEFAULT or (one.is_constant and one.checksum != _NONE)]
         literals = [(one.label, one.role, one.checksum) for one in self._literals]
-        return packed([[*kept, *literals], self._values.shapes])
+        return digests.packed([[*kept, *literals], self._values.shapes])
 
     def changes(self) -> list[Change]:
         return changes_between(self._recorded, [*self._parts.values(), *self._literals])

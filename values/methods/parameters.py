@@ -24,6 +24,7 @@ import pydantic
 from pydantic import ValidationError
 from pydantic.fields import FieldInfo
 
+from trilogue.values import value_format
 from trilogue.values.class_changes.held_names import check_converted
 from trilogue.values.class_changes.names import bare_mark, without_names
 from trilogue.values.codec import ValueCodec
@@ -39,20 +40,7 @@ from trilogue.values.scalars import SCALARS
 from trilogue.values.shortcuts import Shortcut, shortcut_for
 from trilogue.values.type_hints.hints import ANY, CLASSES_CACHED_MAX, Hint, Option, is_record
 from trilogue.values.type_hints.models import RecordSchema, hints_within, record_of
-from trilogue.values.value_format import (
-    INPUT,
-    PRIMITIVES,
-    UNEXPECTED_FIELD,
-    BadValue,
-    Mark,
-    Memory,
-    Mismatch,
-    Raw,
-    is_only_secret,
-    is_secret_class,
-    join,
-    split,
-)
+from trilogue.values.value_format import UNEXPECTED_FIELD, BadValue, Mark, Memory, Mismatch, Raw, is_secret_class
 
 _EMPTY: Final = inspect.Parameter.empty
 _DOCUMENTATION: Final = ("title", "description", "examples", "json_schema_extra", "discriminator")
@@ -90,7 +78,7 @@ class ArgumentDecoder(Decoder):
             return super().decode_root(data, mark, hint)
         outer, self._defers = self._defers, True
         try:
-            value = self.decode(data, mark[1], ANY) if mark and mark[0] == INPUT else self.decode(data, mark, hint)
+            value = self.decode(data, mark[1], ANY) if mark and mark[0] == value_format.INPUT else self.decode(data, mark, hint)
         except Mismatch:  # The caller has declared another type. Perhaps the validators accept its plain data.
             value = self._validated(copy.deepcopy(plain := migrated_plain(data, hint)), hint)
             check_converted(value, data, mark)
@@ -103,7 +91,7 @@ class ArgumentDecoder(Decoder):
     def decode(self, data: Any, mark: Mark, hint: Hint) -> Any:
         if not (self._defers and hint.is_custom):
             return super().decode(data, mark, hint)
-        if mark is not None and not is_only_secret(mark):  # The data is the value itself, as in a reply.
+        if mark is not None and not value_format.is_only_secret(mark):  # The data is the value itself, as in a reply.
             value = super().decode(data, mark, hint)
             output = serialized(value, hint) if overlay_of(value) is None else None
             return value if output is None else output[0]
@@ -374,13 +362,13 @@ class Parameter(TypedValue):
                 raise refusal.within(self._name) from None
             except Exception:
                 raise mismatch from None
-        data, mark = split(packed)
-        return join(data, [INPUT, mark, None], sealed=True)
+        data, mark = value_format.split(packed)
+        return value_format.join(data, [value_format.INPUT, mark, None], sealed=True)
 
     def _load(self, packed: bytes) -> Any:
         if self._shortcut is not None:
             with contextlib.suppress(Exception):  # The full codec handles the rest, and reports errors.
-                return self._shortcut.decode(*split(packed))
+                return self._shortcut.decode(*value_format.split(packed))
         data, mark = self._codec.split(packed)
         try:
             return self._decoder(Memory(package=self._package)).decode_root(data, mark, self.hint)
@@ -406,7 +394,7 @@ class _QuietSchemas(JsonSchemas):
 def _is_plain(value: Any) -> bool:
     if type(value) in (tuple, list, set, frozenset):
         return all(map(_is_plain, value))
-    return type(value) in PRIMITIVES or type(value) in SCALARS or isinstance(value, Enum)
+    return type(value) in value_format.PRIMITIVES or type(value) in SCALARS or isinstance(value, Enum)
 
 
 def _without_default(hint: Any, default: Any) -> tuple[Any, FieldInfo | None]:

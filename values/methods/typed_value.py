@@ -12,18 +12,10 @@ import pydantic
 from msgpack import UnpackException, unpackb
 from pydantic_core import from_json, to_json
 
+from trilogue.values import conversion, json_values
 from trilogue.values.class_changes.unknown_fields import records_in
 from trilogue.values.codec import ValueCodec
-from trilogue.values.conversion import mismatch_of
-from trilogue.values.json_values import (
-    JsonDecoder,
-    has_conversions,
-    has_foreign_types,
-    json_form,
-    json_hint,
-    with_exact_times,
-    with_foreign_types,
-)
+from trilogue.values.json_values import JsonDecoder, json_form, with_exact_times
 from trilogue.values.large.size_bounds import pack_bounded
 from trilogue.values.plain_data import has_migrations, migrated_plain
 from trilogue.values.type_hints.hints import Hint, is_record
@@ -50,7 +42,7 @@ class TypedValue:
 
     @cached_property
     def json_adapter(self) -> pydantic.TypeAdapter[Any]:
-        source = json_hint(self.hint.source)
+        source = json_values.json_hint(self.hint.source)
         return (self.hint if source is self.hint.source else Hint(source)).adapter
 
     def dump(self, value: Any) -> bytes:
@@ -106,16 +98,16 @@ class TypedValue:
             with self._codec.naming():
                 data = migrated_plain(given := from_json(text), self.hint, is_input=True)
                 by_name = None if data is given else True  # A migration returns names, and not aliases.
-                data = with_foreign_types(data, self.hint) if self._has_foreign_types else data
+                data = json_values.with_foreign_types(data, self.hint) if self._has_foreign_types else data
             if not (self._has_foreign_types or by_name):
                 return self.json_adapter.validate_json(text)
             return self.json_adapter.validate_python(data, strict=False, by_name=by_name)
         except pydantic.ValidationError as error:
-            raise mismatch_of(error).within(self._name) from None
+            raise conversion.mismatch_of(error).within(self._name) from None
 
     def restore_json(self, text: str) -> Any:
         """Decode what `dump_json` has encoded. The validators run only if nothing else restores the value."""
-        if has_conversions(self.hint):
+        if json_values.has_conversions(self.hint):
             with contextlib.suppress(Exception):
                 value = JsonDecoder().decode(json.loads(text), None, self.hint)
                 if _unordered(json.loads(self.dump_json(value))) == _unordered(json.loads(text)):
@@ -152,7 +144,7 @@ class TypedValue:
 
     @cached_property
     def _has_foreign_types(self) -> bool:
-        return has_foreign_types(self.hint)
+        return json_values.has_foreign_types(self.hint)
 
     @cached_property
     def _has_migrations(self) -> bool:

@@ -15,16 +15,7 @@ from typing import Any, Final, NamedTuple
 import numpy as np
 import pyarrow as pa
 
-from trilogue.values.tables.ipc import (
-    SizedCache,
-    check_stream_size,
-    header_of,
-    is_flat,
-    read_ipc,
-    schema_of,
-    table_of,
-    write_ipc,
-)
+from trilogue.values.tables import ipc
 
 LONG_COLUMN_ROWS_MIN: Final = 1 << 10
 """A longer column is a part of its own. That costs more than copying a short one."""
@@ -63,17 +54,17 @@ def as_table(columns: BlockTable) -> pa.Table:
         arrays.update(
             zip(positions.tolist(), (pa.array(one, memory_pool=pa.system_memory_pool()) for one in values), strict=True)
         )
-    return table_of([arrays[at] for at in range(len(arrays))], _valid_text(columns.names), columns.rows)
+    return ipc.table_of([arrays[at] for at in range(len(arrays))], _valid_text(columns.names), columns.rows)
 
 
 def write_columns(columns: BlockTable) -> list[memoryview]:
     """Return `write_ipc(as_table(columns))` in parts, which may share the blocks' memory. Raises `BadValue`."""
     names, rows, blocks, arrays = columns
     if not (rows and blocks and all(_has_one_node(one.type) for one in arrays.values())):
-        return [write_ipc(as_table(columns))]
+        return [ipc.write_ipc(as_table(columns))]
     other_header, other_body = b"", memoryview(b"")
     if others := sorted(arrays):
-        stream = write_ipc(table_of([arrays[at] for at in others], _valid_text([names[at] for at in others]), rows))
+        stream = ipc.write_ipc(ipc.table_of([arrays[at] for at in others], _valid_text([names[at] for at in others]), rows))
         header_at = _end_of_header(stream, 0)
         body_at = _end_of_header(stream, header_at)
         other_header, other_body = bytes(stream[header_at + _PREFIX_BYTES : body_at]), stream[body_at:]
@@ -116,7 +107,7 @@ def read_columns(stream: bytes | memoryview, may_be_in_block: Sequence[bool]) ->
         body = memoryview(stream)[len(start) : -len(_END)]
         plan = _plan_to_read(len(start) + len(may_be_in_block), start, len(body), bytes(may_be_in_block))
     if plan is None:
-        table = read_ipc(stream)
+        table = ipc.read_ipc(stream)
         return BlockTable(table.column_names, len(table), [], dict(enumerate(table.columns)))
     blocks = []
     for dtype, positions, places in plan.blocks:
@@ -126,7 +117,7 @@ def read_columns(stream: bytes | memoryview, may_be_in_block: Sequence[bool]) ->
         else:
             values = _windows(body, dtype, plan.rows)[places]
         blocks.append(Block(values, positions.copy()))
-    arrays = dict(zip(plan.others, read_ipc(stream, plan.others).columns, strict=True)) if plan.others else {}
+    arrays = dict(zip(plan.others, ipc.read_ipc(stream, plan.others).columns, strict=True)) if plan.others else {}
     return BlockTable(plan.names, plan.rows, blocks, arrays)
 
 
@@ -164,7 +155,7 @@ class _ReadingPlan(NamedTuple):
     others: list[int]
 
 
-@SizedCache
+@ipc.SizedCache
 def _template(schema: _Schema) -> tuple[bytes, Any]:
     """Return the start of a stream with one row, and the `_first_buffers`."""
     samples = {at: pa.nulls(1, kind) for at, kind in schema.others}
@@ -177,18 +168,18 @@ def _template(schema: _Schema) -> tuple[bytes, Any]:
     return start, _first_buffers([one.type for one in arrays])
 
 
-@SizedCache
+@ipc.SizedCache
 def _plan_to_write(schema: _Schema, rows: int, other_header: bytes) -> _WritingPlan:
     template, first_buffers = _template(_size_of(schema.names), schema)
     start = bytearray(template)
-    header = header_of(memoryview(start)[_end_of_header(template, 0) + _PREFIX_BYTES :])
+    header = ipc.header_of(memoryview(start)[_end_of_header(template, 0) + _PREFIX_BYTES :])
     header.nodes[:] = rows, 0
     lengths = np.zeros(len(header.buffers), np.int64)
     item_buffers = [first_buffers[np.frombuffer(positions, np.int64)] + 1 for _, positions in schema.blocks]
     for (dtype, _), buffers in zip(schema.blocks, item_buffers, strict=True):
         lengths[buffers] = _column_bytes(dtype, rows)
     if others := [at for at, _ in schema.others]:
-        theirs = header_of(other_header)
+        theirs = ipc.header_of(other_header)
         header.nodes[others] = theirs.nodes
         other_buffers = [one for at in others for one in range(first_buffers[at], first_buffers[at + 1])]
         lengths[other_buffers] = theirs.buffers[:, 1]
@@ -196,15 +187,15 @@ def _plan_to_write(schema: _Schema, rows: int, other_header: bytes) -> _WritingP
     offsets, body_bytes = padded.cumsum() - padded, int(padded.sum())
     header.buffers[:, 0], header.buffers[:, 1] = offsets, lengths
     header.rows[:], header.body_bytes[:] = rows, body_bytes
-    check_stream_size(len(start) + body_bytes + len(_END), rows * len(schema.names))
+    ipc.check_stream_size(len(start) + body_bytes + len(_END), rows * len(schema.names))
     copies = np.column_stack([offsets[other_buffers], theirs.buffers]).tolist() if others else []
     return _WritingPlan(bytes(start), body_bytes, [offsets[one] // _ALIGNMENT_BYTES for one in item_buffers], copies)
 
 
-@SizedCache
+@ipc.SizedCache
 def _outline_of(message: bytes) -> tuple[tuple[str, ...], dict[Any, Any], Any] | None:
     """Return a schema's names, the positions of its columns by their dtype, and the `_first_buffers`."""
-    schema = schema_of(message)
+    schema = ipc.schema_of(message)
     kinds = schema.types
     if not all(map(_has_one_node, kinds)):
         return None
@@ -215,12 +206,12 @@ def _outline_of(message: bytes) -> tuple[tuple[str, ...], dict[Any, Any], Any] |
     return tuple(schema.names), by_dtype, _first_buffers(kinds)
 
 
-@SizedCache
+@ipc.SizedCache
 def _plan_to_read(start: bytes, body_bytes: int, may_be_in_block: bytes) -> _ReadingPlan | None:
     header_at = _end_of_header(start, 0)
     if len(start) <= header_at + _PREFIX_BYTES or (outline := _outline_of(header_at, start[:header_at])) is None:
         return None
-    header = header_of(start[header_at + _PREFIX_BYTES :])
+    header = ipc.header_of(start[header_at + _PREFIX_BYTES :])
     if not header.rows.any() or header.body_bytes.tolist() != [body_bytes]:
         return None
     names, positions_by_dtype, first_buffers = outline
@@ -262,7 +253,7 @@ def _column_bytes(dtype: Any, rows: int) -> int:
 
 
 def _has_one_node(kind: pa.DataType) -> bool:
-    return is_flat(kind) or pa.types.is_null(kind)
+    return ipc.is_flat(kind) or pa.types.is_null(kind)
 
 
 def _first_buffers(kinds: list[pa.DataType]) -> Any:

@@ -30,27 +30,8 @@ from trilogue.values.libraries.arrays import is_array, is_numpy
 from trilogue.values.libraries.pandas_scalars import is_pandas_scalar
 from trilogue.values.scalars import SCALARS
 from trilogue.values.tables.kinds import annotated_table, kind_of
-from trilogue.values.type_hints.annotations import (
-    IMPLICIT,
-    TAGGED,
-    UNRESOLVED,
-    Variables,
-    annotations_of,
-    is_alias,
-    is_importable,
-    own_hints,
-    parameters_of,
-    set_field_hints,
-    specialized,
-    substituted,
-    tuple_items,
-    unpacked,
-    value_of,
-    variables_of,
-    with_arguments,
-    with_defaults,
-    written_hints,
-)
+from trilogue.values.type_hints import annotations
+from trilogue.values.type_hints.annotations import UNRESOLVED, Variables, is_importable, unpacked, variables_of
 from trilogue.values.value_format import PRIMITIVES, unpack_plain
 
 type Change = Callable[[Any, Callable[[Any], Any]], Any]
@@ -71,18 +52,18 @@ def changed(hint: Any, change: Change, enclosing: tuple[Any, ...] = ()) -> Any:
         return new
     if typing.is_typeddict(hint) and hint not in enclosing:
         return _changed_typed_dict(hint, partial(again, enclosing=(*enclosing, hint)))
-    if is_alias(alias := origin or hint) and alias not in enclosing:
-        value = substituted(alias.__value__, variables_of(hint))
+    if annotations.is_alias(alias := origin or hint) and alias not in enclosing:
+        value = annotations.substituted(alias.__value__, variables_of(hint))
         if (new := again(value, enclosing=(*enclosing, alias))) is not value:
             return new
     if origin is None or origin is Literal:
         return hint
     count = 1 if origin is Annotated else len(arguments)
-    return with_arguments(hint, (*map(again, arguments[:count]), *arguments[count:]))
+    return annotations.with_arguments(hint, (*map(again, arguments[:count]), *arguments[count:]))
 
 
 def _changed_typed_dict(hint: Any, again: Callable[[Any], Any]) -> Any:
-    written = annotations_of(hint)
+    written = annotations.annotations_of(hint)
     fields = {name: again(one) for name, one in written.items()}
     if all(fields[name] is one for name, one in written.items()):
         return hint
@@ -111,11 +92,11 @@ def tuple_of(items: list[Any], repeated: int | None) -> Any:
 
 
 def _spliced_schema(source: Any, handler: Any) -> Any:
-    return handler.generate_schema(tuple_of(*tuple_items(get_args(source), {})))
+    return handler.generate_schema(tuple_of(*annotations.tuple_items(get_args(source), {})))
 
 
 def _is_variadic(generic: Any) -> bool:
-    return any(isinstance(one, typing.TypeVarTuple) for one in parameters_of(generic))
+    return any(isinstance(one, typing.TypeVarTuple) for one in annotations.parameters_of(generic))
 
 
 def for_pydantic(hint: Any) -> Any:
@@ -140,15 +121,15 @@ class _Corrections:
     def __call__(self, hint: Any, again: Callable[[Any], Any]) -> Any:
         cls = get_origin(hint) or hint
         if cls is tuple and any(map(unpacked, get_args(hint))):
-            items, repeated = tuple_items(get_args(hint), {})
+            items, repeated = annotations.tuple_items(get_args(hint), {})
             if not _is_variadic(hint):
                 return tuple_of([*map(again, items)], repeated)
             # pydantic first puts the argument of the enclosing class in place of ``*Ts``.
             parts = tuple(one if unpacked(one) else again(one) for one in get_args(hint))
-            return Annotated[with_arguments(hint, parts), pydantic.GetPydanticSchema(_spliced_schema)]
-        if is_alias(cls) and cls not in self._entered and any(map(_is_unusual, cls.__type_params__)):
+            return Annotated[annotations.with_arguments(hint, parts), pydantic.GetPydanticSchema(_spliced_schema)]
+        if annotations.is_alias(cls) and cls not in self._entered and any(map(_is_unusual, cls.__type_params__)):
             self._entered.append(cls)
-            expanded = again(substituted(cls.__value__, variables_of(hint)))
+            expanded = again(annotations.substituted(cls.__value__, variables_of(hint)))
             self._entered.pop()
             return expanded
         for base in cls.__mro__ if isinstance(cls, type) else ():
@@ -158,7 +139,7 @@ class _Corrections:
                     self._correct(base)
             self._count += base in _corrected
         if isinstance(cls, type) and cls is not hint and _is_variadic(cls):  # pydantic wants one argument for each parameter.
-            packed = with_arguments(hint, tuple(one if unpacked(one) else again(one) for one in get_args(hint)))
+            packed = annotations.with_arguments(hint, tuple(one if unpacked(one) else again(one) for one in get_args(hint)))
             return get_origin(hint)[tuple(variables_of(packed).values())]
         return None
 
@@ -177,8 +158,8 @@ class _Corrections:
             _corrected.add(cls)
 
     def _correct_fields(self, cls: type, seen: dict[str, Any]) -> None:
-        corrected, written = {}, written_hints(cls)
-        for name, hint in own_hints(cls).items():
+        corrected, written = {}, annotations.written_hints(cls)
+        for name, hint in annotations.own_hints(cls).items():
             if name in seen and name in written and hint is not Any:
                 usable, read = changed(hint, self), seen[name]
                 is_text = isinstance(read, str) and read == written[name]
@@ -187,7 +168,7 @@ class _Corrections:
                     corrected[name] = usable
         if corrected:
             self._count += 1
-            set_field_hints(cls, corrected)
+            annotations.set_field_hints(cls, corrected)
 
 
 class Option(NamedTuple):
@@ -294,7 +275,7 @@ class Hint:
         origin, arguments = get_origin(source), get_args(source)
         cls: Any = type(None) if source is None else origin or source
         if isinstance(source, TypeVar):
-            self._add(value_of(source, variables), {}, depth)
+            self._add(annotations.value_of(source, variables), {}, depth)
         elif origin is Annotated:
             self._add_annotated(arguments[0], arguments[1:], variables, depth)
         elif origin is typing.Union or getattr(origin, "_name", None) in WRAPPERS:
@@ -305,12 +286,12 @@ class Hint:
             self.options += [Option(one, source=Literal) for one in dict.fromkeys(map(type, arguments))]
         elif isinstance(source, typing.NewType):
             self._add(source.__supertype__, variables, depth)
-        elif is_alias(cls) and depth < ALIAS_DEPTH_MAX:
-            self._add(cls.__value__, variables_of(specialized(source, variables)), depth + 1)
+        elif annotations.is_alias(cls) and depth < ALIAS_DEPTH_MAX:
+            self._add(cls.__value__, variables_of(annotations.specialized(source, variables)), depth + 1)
         elif not isinstance(cls, type) or cls in (Any, object) or typing.is_protocol(cls):
             self.is_open = True
         elif issubclass(cls, dict) and hasattr(cls, "__total__"):  # a TypedDict
-            self.options.append(Option(dict, source=with_defaults(specialized(source, variables))))
+            self.options.append(Option(dict, source=annotations.with_defaults(annotations.specialized(source, variables))))
         elif is_numpy(cls):  # The only part of an array is the type of its items.
             items = get_args(arguments[1]) if is_array(cls) and len(arguments) == 2 else ()
             self.options.append(Option(cls, tuple(Hint(one, variables, depth) for one in items), source=source))
@@ -321,12 +302,12 @@ class Hint:
             if has_table_schema(source):
                 self.has_validators = self.takes_input = True
         else:
-            given, repeated = tuple_items(arguments, variables) if cls is tuple else (arguments, None)
+            given, repeated = annotations.tuple_items(arguments, variables) if cls is tuple else (arguments, None)
             parts = tuple(Hint(one, variables, depth) for one in given if one is not ...)
-            source = source if issubclass(cls, pydantic.BaseModel) else with_defaults(source)
+            source = source if issubclass(cls, pydantic.BaseModel) else annotations.with_defaults(source)
             note_declared(cls)
             is_fixed = cls is tuple and len(parts) > (repeated is not None)
-            self.options.append(Option(cls, parts, is_fixed, specialized(source, variables), repeated))
+            self.options.append(Option(cls, parts, is_fixed, annotations.specialized(source, variables), repeated))
             has_schema = hasattr(cls, "__get_pydantic_core_schema__") and not is_record(cls) and not issubclass(cls, Enum)
             if cls not in DURABLE_CLASSES and (has_schema or not (is_record(cls) or _is_native(cls))):
                 self.is_custom = self.is_open = True
@@ -335,8 +316,8 @@ class Hint:
         first = len(self.options)
         self._add(base, variables, depth)
         metadata = metadata_in(metadata)
-        self.is_tagged |= TAGGED in metadata
-        self._implicit += self.options[first:] if IMPLICIT in metadata else ()
+        self.is_tagged |= annotations.TAGGED in metadata
+        self._implicit += self.options[first:] if annotations.IMPLICIT in metadata else ()
         classes = [one.cls for one in self.options[first:] if one.cls is not type(None)]
         checked = [cls for cls in classes if cls in PRIMITIVES or cls in SCALARS or cls in COLLECTIONS]
         if constraints := [one for one in metadata if _is_constraint(one)]:
@@ -434,7 +415,7 @@ def members_of(source: Any) -> dict[str, Hint]:
     cls = get_origin(source) or source
     if not (hasattr(cls, "__total__") or hasattr(cls, "_fields")):
         return {}
-    return {name: Hint(one, variables_of(source)) for name, one in annotations_of(cls).items()}
+    return {name: Hint(one, variables_of(source)) for name, one in annotations.annotations_of(cls).items()}
 
 
 @lru_cache(CLASSES_CACHED_MAX)

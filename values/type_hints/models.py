@@ -19,31 +19,14 @@ from pydantic.fields import FieldInfo
 
 from trilogue.values.class_changes.classes import attributes_of, set_attributes, slots_of
 from trilogue.values.collections.references import DURABLE_CLASSES
-from trilogue.values.type_hints.annotations import (
-    annotations_of,
-    globals_of,
-    is_alias,
-    is_importable,
-    refuse_members,
-    substituted,
-    unresolved_in,
-    variables_of,
-    with_arguments,
-    written_hints,
-)
-from trilogue.values.type_hints.hints import (
-    ALIAS_DEPTH_MAX,
-    ANY,
-    CLASSES_CACHED_MAX,
-    COLLECTIONS,
-    Hint,
-    is_record,
-    members_of,
-)
+from trilogue.values.type_hints import annotations
+from trilogue.values.type_hints import hints as type_hints
+from trilogue.values.type_hints.annotations import annotations_of, is_importable, refuse_members, variables_of, written_hints
+from trilogue.values.type_hints.hints import ANY, Hint, is_record, members_of
 from trilogue.values.value_format import PRIMITIVES
 
 _set = object.__setattr__
-_CONSTANT_FACTORIES = (None, dataclasses.MISSING, *PRIMITIVES, *COLLECTIONS, *DURABLE_CLASSES)
+_CONSTANT_FACTORIES = (None, dataclasses.MISSING, *PRIMITIVES, *type_hints.COLLECTIONS, *DURABLE_CLASSES)
 
 
 class RecordSchema:
@@ -69,7 +52,7 @@ class RecordSchema:
         self.excluded: list[str] = []
         self._read_fields(variables_of(source))
         may_resolve = is_declared and "<locals>" not in cls.__qualname__
-        self.unresolved = unresolved_in(cls) & self.hints.keys() if may_resolve else set()
+        self.unresolved = annotations.unresolved_in(cls) & self.hints.keys() if may_resolve else set()
         """The fields whose hints may name what the module defines later. They are stored as if they had no hint."""
         self._late_hints: dict[str, Hint] = {}
         self._globals_seen = 0
@@ -137,7 +120,7 @@ class RecordSchema:
 
     def late_hints(self) -> dict[str, Hint]:
         """Return the hints of the `unresolved` fields as they are now. A Ray worker gets these, and stores values by them."""
-        if self._globals_seen != (count := len(globals_of(self.cls.__module__))):
+        if self._globals_seen != (count := len(annotations.globals_of(self.cls.__module__))):
             sources = self._model_hints() if self.is_model else annotations_of(self.cls)
             self._late_hints = {name: Hint(sources[name], variables_of(self.whole.source)) for name in self.unresolved}
             self._globals_seen = count
@@ -242,7 +225,7 @@ def _code_of(function: Any) -> Any:
     return code and (code.co_code, code.co_names, [one for one in code.co_consts if isinstance(one, str | int | float)])
 
 
-@lru_cache(CLASSES_CACHED_MAX)
+@lru_cache(type_hints.CLASSES_CACHED_MAX)
 def record_of(cls: type, source: Any, is_declared: bool) -> RecordSchema:
     """Return the `RecordSchema` of a class. `source` is the class itself, or a generic alias of it."""
     return RecordSchema(cls, source, is_declared)
@@ -306,7 +289,7 @@ def _portable(hint: Any, depth: int) -> Any:
     origin: Any = get_origin(hint)
     if isinstance(hint, typing.NewType):
         return _portable(hint.__supertype__, depth)
-    if is_alias(alias := origin or hint):
-        value = substituted(alias.__value__, variables_of(hint))
-        return _portable(value, depth + 1) if depth < ALIAS_DEPTH_MAX else Any
-    return with_arguments(hint, tuple(_portable(one, depth) for one in get_args(hint)))
+    if annotations.is_alias(alias := origin or hint):
+        value = annotations.substituted(alias.__value__, variables_of(hint))
+        return _portable(value, depth + 1) if depth < type_hints.ALIAS_DEPTH_MAX else Any
+    return annotations.with_arguments(hint, tuple(_portable(one, depth) for one in get_args(hint)))

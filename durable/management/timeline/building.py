@@ -23,14 +23,8 @@ from trilogue.commits.commit import NO_LOGS, ParkCause, Parked
 from trilogue.commits.failures import SKIPPED, FailedWork
 from trilogue.commits.long_calls import STOP, stop_of
 from trilogue.durable.management.statuses import CallStatus
-from trilogue.durable.management.timeline.evidence import (
-    EventEvidence,
-    EventKey,
-    Evidence,
-    Firing,
-    has_failed,
-    unfinished_event,
-)
+from trilogue.durable.management.timeline import evidence
+from trilogue.durable.management.timeline.evidence import EventEvidence, EventKey, Evidence, Firing
 from trilogue.durable.management.timeline.reading import ActorPast, KeptFailure, firing_of
 from trilogue.durable.management.timeline.steps import (
     ARGUMENTS_MAX,
@@ -201,7 +195,7 @@ def timeline_of(past: ActorPast, value_bytes_max: float) -> Timeline:
         last_seq=page.last_seq,
         handled_seq=commit.cursor,
         status=past.present.status,
-        reason=parked.reason if parked is not None and not has_failed(parked) else "",
+        reason=parked.reason if parked is not None and not evidence.has_failed(parked) else "",
         needs_choice=parked is not None and parked.needs_choice,
         has_worker=None if past.present.workers is None else bool(past.present.workers),
         schedules=[_schedule_entry(one, value_bytes_max) for one in schedules],
@@ -241,7 +235,7 @@ class _Entries:
         self._bytes_max = bytes_max
         self._commit = past.commits[-1]
         self._evidence = Evidence(past.commits, has_first=past.has_first_commit)
-        self._current = unfinished_event(self._commit)
+        self._current = evidence.unfinished_event(self._commit)
         if self._current is None and past.present.blocked_s is not None:
             self._current = self._commit.cursor + 1
 

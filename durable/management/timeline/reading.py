@@ -21,27 +21,18 @@ from trilogue.actors.protocol.errors import Forbidden, HistoryTrimmed, NoResult
 from trilogue.actors.protocol.format.handler_sessions import LogKind
 from trilogue.actors.protocol.messages import Message
 from trilogue.actors.runtime.clocks import EPOCH, wall_us
-from trilogue.client.commit_io.chunk_io import journal_of, read_log
-from trilogue.client.commit_io.kept_failures import log_time_us, read_work
+from trilogue.client.commit_io import chunk_io, kept_failures
 from trilogue.client.commit_io.partition_io import PartitionAccess, with_partition_for
 from trilogue.client.connection.queries import History
 from trilogue.client.parts import ClientParts
 from trilogue.client.reading.bulk import SeqRange
+from trilogue.commits import failures as stored_failures
 from trilogue.commits.calls.continuations import Continuation
 from trilogue.commits.calls.readable import continuation_in
 from trilogue.commits.chunked_log import ChunkManifest, RecordReader, index_of, manifest_of, with_index, with_records
 from trilogue.commits.commit import NO_LOGS, GroupSessionNames, HandlerCommit
 from trilogue.commits.commit_codec import commit_of
-from trilogue.commits.failures import (
-    ActorFailures,
-    FailedWork,
-    FailureNote,
-    NoteKind,
-    Shelf,
-    note_in,
-    notes_of,
-    unpack_note,
-)
+from trilogue.commits.failures import ActorFailures, FailedWork, FailureNote, NoteKind, Shelf, unpack_note
 from trilogue.durable.management.failed_calls import Parents
 from trilogue.durable.management.observations import Observation, read_workers_if_allowed
 from trilogue.durable.management.timeline.evidence import Firing
@@ -69,13 +60,13 @@ async def with_logs(
         some = [*group]
         if not first_seq:
             found += some
-        elif reader := await read_log(access, names, session, LogKind.TIMERS, (some[-1].logs or NO_LOGS).timers):
+        elif reader := await chunk_io.read_log(access, names, session, LogKind.TIMERS, (some[-1].logs or NO_LOGS).timers):
             found += _with_timers(some, reader)
         else:
             found = []
     for at, commit in enumerate(found):
         is_last = at + 1 == len(found) or _event_of(found[at + 1]) != _event_of(commit)
-        if is_last and (entries := await journal_of(access, names, session, commit)):
+        if is_last and (entries := await chunk_io.journal_of(access, names, session, commit)):
             found[at] = with_records(commit, LogKind.JOURNAL, entries)
     return found
 
@@ -151,11 +142,11 @@ def firing_of(failure: FailureNote) -> Firing:
 async def read_page_failures(
     access: PartitionAccess, names: GroupSessionNames, session: str, newest: HandlerCommit, page: PageBounds
 ) -> PageFailures:
-    heads = await access.heads([notes_of(names, session, shelf) for shelf in Shelf])
-    notes = [*filter(None, [note_in(newest)])]
+    heads = await access.heads([stored_failures.notes_of(names, session, shelf) for shelf in Shelf])
+    notes = [*filter(None, [stored_failures.note_in(newest)])]
     if not notes and not any(heads.values()):
         return PageFailures()
-    now_us, has_more = await log_time_us(access, names), False
+    now_us, has_more = await kept_failures.log_time_us(access, names), False
     continuations = {one.seq: found for one in page.messages if (found := continuation_in(one)) is not None}
     origin_us = min((one.failed_us for one in continuations.values()), default=math.inf)
     for name, head in heads.items():
@@ -249,7 +240,7 @@ async def _completed(
     wanted = by_size[: bisect_right([*accumulate(map(_work_bytes, by_size))], bytes_max)]
     works: dict[tuple[Shelf, bytes], FailedWork | None] = {}
     for some in batched(wanted, WORKS_AT_ONCE_MAX, strict=False):
-        found = await asyncio.gather(*(read_work(access, names, actor.session, note) for note in some))
+        found = await asyncio.gather(*(kept_failures.read_work(access, names, actor.session, note) for note in some))
         works |= {(note.shelf, note.work): work for note, work in zip(some, found, strict=True)}
     parents, unresumed = Parents(access.parts), [one.note for one in every if one.resumed_as is None]
     await parents.read(unresumed)

@@ -26,9 +26,8 @@ from trilogue.commits.calls.readable import may_shorten, readable, schedule_text
 from trilogue.commits.commit import unpack
 from trilogue.commits.long_calls import CallSignal, FailingSteps
 from trilogue.durable.handlers.running_call import start_of
-from trilogue.durable.replay.continuing import argument_of, recorded_seq
+from trilogue.durable.replay import continuing, matching
 from trilogue.durable.replay.journal import FAILURES, CallJournal, Kind, StepResult, Subject
-from trilogue.durable.replay.matching import wait_named_by
 from trilogue.durable.replay.once import UNSTORABLE
 from trilogue.durable.replay.recorder import LOGGED, journal_of
 from trilogue.durable.replay.waits import Woken
@@ -246,7 +245,7 @@ def signal_value(signal: CallSignal, journal: CallJournal, bytes_max: float) -> 
 
 
 def _is_for(subject: Subject, name: str) -> bool:
-    return isinstance(subject, bytes) and wait_named_by(subject) == (False, name)
+    return isinstance(subject, bytes) and matching.wait_named_by(subject) == (False, name)
 
 
 def _with_last_signals(
@@ -270,7 +269,7 @@ def _request(journal: CallJournal, call_seqs: Sequence[Any], subject: Subject, b
         step = _awaited_call(journal, subject, name, bytes_max)
         if journal.is_void(subject) and step["status"] != "failed":  # Only the called actor has its error.
             step = {**step, "status": "failed", "result": None}
-        if own_seq := recorded_seq(journal, call_seqs, subject):
+        if own_seq := continuing.recorded_seq(journal, call_seqs, subject):
             step["seq"] = own_seq
         return {**step, "continues": seq} if (seq := _continued_seq(journal, subject)) else step
     if isinstance(subject, str) and journal.get(Kind.JOINED, subject) is not None:
@@ -280,7 +279,7 @@ def _request(journal: CallJournal, call_seqs: Sequence[Any], subject: Subject, b
 
 def _continued_seq(journal: CallJournal, index: int) -> int | None:
     entry = journal.get(Kind.CONTINUES, index)
-    continuation = None if entry is None else unpack_continuation(argument_of(journal, entry.value))
+    continuation = None if entry is None else unpack_continuation(continuing.argument_of(journal, entry.value))
     return None if continuation is None else continuation.failed_seq
 
 
@@ -289,7 +288,7 @@ def _is_only_started(journal: CallJournal, subject: Subject) -> bool:
 
 
 def _wait(journal: CallJournal, subject: bytes, bytes_max: float) -> TimelineStep:
-    is_sleep, name = wait_named_by(subject)
+    is_sleep, name = matching.wait_named_by(subject)
     name = f"{'sleep' if is_sleep else 'receive'} {name}"
     if (woken := journal.get(Kind.WOKEN, subject)) is None:
         return TimelineStep(name=name, status="done" if subject in journal.failures else "waiting", result=None, error=None)

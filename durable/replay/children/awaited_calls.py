@@ -21,20 +21,10 @@ from trilogue.actors.protocol.errors import CallTimeout, NoResult, UsageError
 from trilogue.actors.protocol.format.handler_sessions import STOPPED_OUTCOME
 from trilogue.client.calls.one_way import StoredCall
 from trilogue.client.connection.queries import SEQ_MAX
+from trilogue.commits.calls import large_values, outcomes
 from trilogue.commits.calls.call_messages import OutgoingCall
 from trilogue.commits.calls.continuations import FailedChild, continuation_in, is_lost, unpack_continuation
-from trilogue.commits.calls.large_values import ref_of_outcome
-from trilogue.commits.calls.outcomes import (
-    ERROR,
-    LARGE,
-    SKIPPED_OUTCOME,
-    VALUE,
-    Cancellation,
-    cancelled_outcome,
-    error_of_failure,
-    failure_in,
-    is_cancellation,
-)
+from trilogue.commits.calls.outcomes import Cancellation, failure_in
 from trilogue.durable.replay.attempt import Attempt
 from trilogue.durable.replay.caught import OpenFailure
 from trilogue.durable.replay.children.giving_up import ChildStops, GivenUpCalls
@@ -47,7 +37,7 @@ from trilogue.durable.replay.stalls import PATIENCE_S
 from trilogue.durable.replay.step_runs import cancel_again
 from trilogue.durable.retries import CannotContinue
 
-_TIMED_OUT: Final = cancelled_outcome(Cancellation.TIMED_OUT)
+_TIMED_OUT: Final = outcomes.cancelled_outcome(Cancellation.TIMED_OUT)
 
 
 class AwaitedCalls:
@@ -127,7 +117,7 @@ class AwaitedCalls:
                     outcome = await self._outcome(call, request, index)
                 except AssumedCall as assumed:
                     [borrowed] = assumed.args
-                    return value_of(borrowed) if borrowed and borrowed[:1] == VALUE else None
+                    return value_of(borrowed) if borrowed and borrowed[:1] == outcomes.VALUE else None
                 except asyncio.CancelledError:
                     if (task := request.branch.task) is None:
                         raise
@@ -204,13 +194,13 @@ class AwaitedCalls:
     def _value(
         self, call: OutgoingCall, request: BranchRequest, index: int, outcome: bytes, value_of: Callable[[bytes], Any]
     ) -> Any:
-        is_new = outcome.startswith(ERROR) and self._journal.get(Kind.CAUGHT, index) is None
+        is_new = outcome.startswith(outcomes.ERROR) and self._journal.get(Kind.CAUGHT, index) is None
         try:
             return self.value_in(call, outcome, value_of, is_recorded=not is_new)
         except Exception as error:
             if is_new:
                 self.note_failure(OpenFailure(JournalEntry(Kind.CAUGHT, index), index, error), request, call, outcome)
-            elif outcome.startswith(ERROR) and not isinstance(error, CannotContinue):
+            elif outcome.startswith(outcomes.ERROR) and not isinstance(error, CannotContinue):
                 caught = self._journal.get(Kind.CAUGHT, index)
                 assert caught is not None
                 self._attempt.recurs(error, label_of(call), caught, voiding(self._journal, index, outcome))
@@ -225,17 +215,17 @@ class AwaitedCalls:
                 text = f"{label_of(call)} did not begin in time, and will never run"
                 why = "does that actor wait for this one, is it parked or asleep, or does it have no worker?"
                 raise CallTimeout(f"{text}: {why} See options(timeout_s=…).")
-            if (failure := failure_in(outcome)) is not None and failure.to_outcome() == SKIPPED_OUTCOME:
+            if (failure := failure_in(outcome)) is not None and failure.to_outcome() == outcomes.SKIPPED_OUTCOME:
                 raise NoResult(f"{label_of(call)} has no result: {failure.message}")
             if failure is not None:
-                raise error_of_failure(failure, is_replayed=True)
+                raise outcomes.error_of_failure(failure, is_replayed=True)
             return value_of(outcome)
         except Exception as error:
             if is_recorded and (failure := failure_in(outcome)) is not None:  # Another program's main script has other classes.
                 self._attempt.check_class(
                     [one for one in failure.classes[:1] if not one.startswith("__main__:")], label_of(call)
                 )
-            elif outcome[:1] == VALUE:
+            elif outcome[:1] == outcomes.VALUE:
                 raise self._attempt.cannot_continue(f"the result of {label_of(call)} cannot be loaded: {error}") from None
             raise
 
@@ -273,8 +263,8 @@ class AwaitedCalls:
                 as_recorded(self._journal, index, call), seq, self.turns.listenings.pop(index, None)
             )
             attempt.check()
-        whole = await self.read_outcome(call, index, outcome) if outcome[:2] == LARGE else outcome
-        is_given_up = self._journal.get(Kind.GIVEN_UP, index) and is_cancellation(whole)
+        whole = await self.read_outcome(call, index, outcome) if outcome[:2] == outcomes.LARGE else outcome
+        is_given_up = self._journal.get(Kind.GIVEN_UP, index) and outcomes.is_cancellation(whole)
         if is_given_up := is_given_up and not self._journal.get(Kind.STOPPED, ""):
             await attempt.order.defer(request)
             await asyncio.sleep(PATIENCE_S)  # The handler has ended without this call before, and will most likely do so again.
@@ -287,7 +277,7 @@ class AwaitedCalls:
             fits = self._journal.size_bytes + len(outcome) <= self._journal.limits.journal_bytes_max
             entry = attempt.arrive(request, Kind.RETURNED, outcome if fits else None)
             attempt.commits.commit_soon()
-        if whole.startswith(ERROR) and (whole == _TIMED_OUT or not is_cancellation(whole)):
+        if whole.startswith(outcomes.ERROR) and (whole == _TIMED_OUT or not outcomes.is_cancellation(whole)):
             self._failed[index] = whole
         await attempt.deliver(request, entry)
         return whole
@@ -299,7 +289,7 @@ class AwaitedCalls:
 
     async def read_outcome(self, call: OutgoingCall, subject: Subject, reference: bytes) -> bytes:
         """Return the large outcome of the request with this subject."""
-        ref = ref_of_outcome(reference)
+        ref = large_values.ref_of_outcome(reference)
         assert ref is not None
         self._attempt.stalls.reading.add(subject)
         try:

@@ -31,9 +31,8 @@ from trilogue.commits.long_calls import LISTED_NAMES_MAX
 from trilogue.durable.bookkeeping.checkpoints import checkpoint_of
 from trilogue.durable.bookkeeping.session_lists import PAGE_SESSIONS, each_commit
 from trilogue.durable.catalogue.entries import CATALOGUE, Catalogue
+from trilogue.durable.replay import matching, recorder
 from trilogue.durable.replay.journal import CallJournal, Kind
-from trilogue.durable.replay.matching import wait_named_by
-from trilogue.durable.replay.recorder import journal_of
 from trilogue.durable.workers.rules.next_commits import is_due
 from trilogue.durable.workers.rules.wait_graph import WaitGraph
 
@@ -310,7 +309,7 @@ def _of_suspended(commit: HandlerCommit, now_us: int) -> Sleep:
 
 def open_requests(commit: HandlerCommit, entries: Sequence[bytes], now_us: int) -> OpenRequests:
     """Return the open requests of the commit's event. `entries` are those of its journal's log, if that could be read."""
-    journal = CallJournal() if (commit.logs or NO_LOGS).journal and not entries else journal_of(commit.steps, entries)
+    journal = CallJournal() if (commit.logs or NO_LOGS).journal and not entries else recorder.journal_of(commit.steps, entries)
     is_working, waits, calls = False, dict[bytes, int](), list[tuple[str, int]]()
     omitted, seqs = listed_seqs(commit.call_seqs)
     for subject in dict.fromkeys(one.subject for one in journal.entries if one.kind in (Kind.REQUESTED, Kind.CALLED)):
@@ -351,7 +350,7 @@ def _of_running(requests: OpenRequests, commit: HandlerCommit, children: Mapping
     woken_us = max([requests.woken_us, *(one.woken_us for one in awaited.values())])
     if requests.is_working or not (awaited or requests.waits) or any(one.wait is None for one in awaited.values()):
         return Sleep(None, woken_us, progress_us, max((one.queued_us for one in awaited.values()), default=0))
-    named = [*dict.fromkeys(map(wait_named_by, requests.waits))]
+    named = [*dict.fromkeys(map(matching.wait_named_by, requests.waits))]
     wait = WaitStatus(
         since_ms=None,
         until_ms=min(filter(None, requests.waits.values()), default=0) // 1000 or None,

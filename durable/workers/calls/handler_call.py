@@ -46,6 +46,7 @@ from trilogue.commits.calls.call_messages import Arguments, StoredEvent
 from trilogue.commits.calls.outcomes import failure_behind
 from trilogue.commits.commit import MESSAGE_CHARACTERS_MAX, ParkCause, Parked
 from trilogue.commits.failures import CallError
+from trilogue.durable import retries
 from trilogue.durable.call_machine import RUNNING, CallPhase
 from trilogue.durable.handlers.context import Context
 from trilogue.durable.handlers.event import Event, EventWithHeaders
@@ -55,15 +56,7 @@ from trilogue.durable.replay.attempt import Attempt, Superseded
 from trilogue.durable.replay.journal import ASKS_OWN_REFUSAL, Kind, has_done_work, is_own_refusal
 from trilogue.durable.replay.recorded_errors import release_frames, revealed
 from trilogue.durable.replay.stopping import STOP_MESSAGE
-from trilogue.durable.retries import (
-    AWAITS_CODE,
-    CannotCompensate,
-    CannotContinue,
-    Difference,
-    attempts_allowed_by,
-    is_expected,
-    is_refusal,
-)
+from trilogue.durable.retries import CannotCompensate, CannotContinue, Difference, attempts_allowed_by
 from trilogue.durable.states import StateCodec, constant_new_state, dump_new_state
 from trilogue.durable.workers.awaiting.left_children import LeftChildren, StopHolds, chain_of
 from trilogue.durable.workers.calls.call_services import CallServices
@@ -74,10 +67,9 @@ from trilogue.durable.workers.calls.worker_services import Host
 from trilogue.durable.workers.failure_reports import FIRST_REPORT_S
 from trilogue.durable.workers.rules.effects import CallHandlerEffect, CallResult, Claiming, HandledSession
 from trilogue.durable.workers.value_transfers import ValueRead
+from trilogue.values import exceptions, value_format
 from trilogue.values.collections.base import is_unreadable_item
-from trilogue.values.exceptions import text_of
 from trilogue.values.large.size_bounds import FarTooLarge
-from trilogue.values.value_format import has_unexpected_field
 
 # A call with more messages than this always gets an asyncio task. That is cheaper than checking each for an async method.
 BODIES_CHECKED_MAX: Final = 16
@@ -386,25 +378,25 @@ class HandlerCall(CallServices):
         if self._requests is not None and not self.is_over and self._requests.revoke_failures(error):
             return replace(self.end(), is_restart=True)  # The call restarts at once, which does not count as an attempt.
         if self.unreadable is UnreadablePart.NEWER_CALL and (is_handler_id(self.sender_id) or not self.is_answered):
-            failed = self.end(f"{traceback_of(error)}. {AWAITS_CODE}", error=error, cause=ParkCause.CODE)
+            failed = self.end(f"{traceback_of(error)}. {retries.AWAITS_CODE}", error=error, cause=ParkCause.CODE)
             return replace(failed, is_outdated=True, must_park=self.is_answered)
         attempts_max = 1 if self.is_refused else attempts_allowed_by(error)
         if self._requests is not None and (overflow := self._requests.attempt.overflow):
             error, attempts_max = MessageTooLarge(overflow).with_traceback(error.__traceback__), 1
-        cause = CallError(*_described(error), is_expected(error) or self.is_refused)
+        cause = CallError(*_described(error), retries.is_expected(error) or self.is_refused)
         reason, is_accident = traceback_of(error), not self._is_deliberate(error)
         if not is_accident and self._would_keep_half(error):
             reason, is_accident = f"{reason.removesuffix('.')}. {ASKS_OWN_REFUSAL}", True
         is_half_done = is_accident and self._keeps_work()
         failed = self.end(reason, attempts_max, error=error, cause=self._cause_of(error))
         failed.must_park = is_half_done and attempts_max is not None and self._has_no_last_attempt()
-        if is_refusal(error) and not is_half_done and self._requests is not None and self._requests.awaited is not None:
+        if retries.is_refusal(error) and not is_half_done and self._requests is not None and self._requests.awaited is not None:
             failed.acted_on = [*failed.acted_on, *self._requests.awaited.take_collected()] or ()
         return replace(failed, error=error if self.is_answered else None, cause=cause, is_half_done=is_half_done)
 
     def _is_deliberate(self, error: BaseException) -> bool:
         """Return whether this error is a refusal, or the method has compensated for it."""
-        return is_refusal(error) or (self._requests is not None and self._requests.attempt.compensations.covers(error))
+        return retries.is_refusal(error) or (self._requests is not None and self._requests.attempt.compensations.covers(error))
 
     def _would_keep_half(self, error: BaseException) -> bool:
         """Return whether ending the call would keep its work and discard its changes, without its method's own refusal."""
@@ -429,7 +421,7 @@ class HandlerCall(CallServices):
         return True
 
     def _cause_of(self, error: BaseException) -> ParkCause:
-        if self.unreadable is UnreadablePart.CALL and has_unexpected_field(error):
+        if self.unreadable is UnreadablePart.CALL and value_format.has_unexpected_field(error):
             return ParkCause.CODE
         requests = None if self.is_over else self._requests
         recurs = requests is not None and None in requests.attempt.premises.revocations_for(error)
@@ -458,7 +450,7 @@ class HandlerCall(CallServices):
         cause = ParkCause.COMPENSATION if isinstance(obstacle, CannotCompensate) else cause
         cause = ParkCause.RENAME if isinstance(obstacle, Difference) and obstacle.is_rename else cause
         is_half_done = self._requests is not None and has_done_work(self._requests.attempt.journal)
-        failed = self.end(f"{traceback_of(obstacle)}. {AWAITS_CODE}", 1, voids_calls=False, error=obstacle, cause=cause)
+        failed = self.end(f"{traceback_of(obstacle)}. {retries.AWAITS_CODE}", 1, voids_calls=False, error=obstacle, cause=cause)
         return replace(failed, must_park=True, is_half_done=is_half_done)
 
     def _lost_undoing(self, error: BaseException, outer_error: BaseException | None) -> UsageError | None:
@@ -528,7 +520,7 @@ class HandlerCall(CallServices):
 
 def _described(error: BaseException) -> tuple[str, str]:
     inner = failure_behind(error)
-    return type(error).__name__ if inner is None else inner.type_name, text_of(error, MESSAGE_CHARACTERS_MAX)
+    return type(error).__name__ if inner is None else inner.type_name, exceptions.text_of(error, MESSAGE_CHARACTERS_MAX)
 
 
 def may_wait(effect: CallHandlerEffect) -> bool:

@@ -26,31 +26,9 @@ from trilogue.commits.commit import Claim, GroupSessionNames
 from trilogue.durable.bookkeeping.checkpoints import BOOKMARK_SENDER
 from trilogue.durable.workers.calls.event_writers import EventWriters
 from trilogue.durable.workers.failure_keeper import FailureKeeper
+from trilogue.durable.workers.rules import effects
 from trilogue.durable.workers.rules.dispatcher import Dispatcher
-from trilogue.durable.workers.rules.effects import (
-    CheckCommitEffect,
-    CloseFailuresEffect,
-    DelayEffect,
-    DeletePastEffect,
-    Effect,
-    FindChainEffect,
-    HandledSession,
-    KeepFailureEffect,
-    LoadAlarmsEffect,
-    LoadCheckpointEffect,
-    LoadCommitEffect,
-    LoadLogEffect,
-    PublishNoteEffect,
-    ReadFramesEffect,
-    ReadMessagesEffect,
-    RebaseEffect,
-    SearchMessagesEffect,
-    TrimLogsEffect,
-    TrimSessionEffect,
-    WriteBookmarksEffect,
-    WriteChunksEffect,
-    WriteValuesEffect,
-)
+from trilogue.durable.workers.rules.effects import LoadCommitEffect, ReadMessagesEffect, RebaseEffect, SearchMessagesEffect
 from trilogue.durable.workers.value_transfers import StateLoader, ValueTransfers
 
 type _Load = LoadCommitEffect | RebaseEffect
@@ -127,16 +105,16 @@ class SessionIO:
         self._loads = [_Batcher(self, self._load, limits.records_sessions_max) for _ in (False, True)]
         self._reads = [_Batcher(self, self._read, limits.records_sessions_max) for _ in (False, True)]
 
-    def executors(self) -> dict[type[Effect], Callable[[Any], object]]:
-        batched: dict[type[Effect], Callable[[Any], object]] = {
+    def executors(self) -> dict[type[effects.Effect], Callable[[Any], object]]:
+        batched: dict[type[effects.Effect], Callable[[Any], object]] = {
             LoadCommitEffect: self._queue_load,
             RebaseEffect: self._queue_load,
             ReadMessagesEffect: self._queue_read,
             SearchMessagesEffect: self._queue_read,
-            CheckCommitEffect: lambda effect: self._checks.add(effect.handled.session, effect),
-            TrimSessionEffect: lambda effect: self._trims.add(effect.session, effect),
+            effects.CheckCommitEffect: lambda effect: self._checks.add(effect.handled.session, effect),
+            effects.TrimSessionEffect: lambda effect: self._trims.add(effect.session, effect),
         }
-        kinds = get_args(Effect.__value__)
+        kinds = get_args(effects.Effect.__value__)
         return dict.fromkeys(kinds, lambda effect: self.tasks.spawn(self._do(effect), "trilogue-effect")) | batched
 
     @property
@@ -154,67 +132,67 @@ class SessionIO:
         """Retry `work` in the session's current partition until the system responds."""
         return await self._access.links.across(lambda _: retry_forever(partial(work, *self.partition_of(session))))
 
-    async def is_newest(self, handled: HandledSession) -> bool:
+    async def is_newest(self, handled: effects.HandledSession) -> bool:
         heads = await self.in_partition_of(handled.session, lambda access, names: access.heads([self._commits(handled, names)]))
         return max(heads.values()) <= handled.number
 
-    def _commits(self, handled: HandledSession, names: GroupSessionNames) -> str:
+    def _commits(self, handled: effects.HandledSession, names: GroupSessionNames) -> str:
         return handled.name if names is self._names else names.renamed(handled.name)
 
     # ------------------------------------------------------------------ effects that have a task each
 
-    async def _do(self, effect: Effect) -> None:
+    async def _do(self, effect: effects.Effect) -> None:
         access, now, keeper = self._access, self._now, self._worker.failures
         match effect:
-            case DelayEffect(handled, ms):
+            case effects.DelayEffect(handled, ms):
                 await asyncio.sleep(ms / 1000)
                 now().delay_ended(handled)
-            case DeletePastEffect(handled, cursor, number):
+            case effects.DeletePastEffect(handled, cursor, number):
                 delete = partial(delete_past, session=handled.session, cursor=cursor, number=number)
                 await self.in_partition_of(handled.session, delete)
                 now().past_deleted(handled)
-            case LoadLogEffect(handled):
+            case effects.LoadLogEffect(handled):
                 loaded = await self.in_partition_of(handled.session, partial(self._worker.states.load_log, effect))
                 now().log_loaded(effect, loaded)
-            case WriteChunksEffect(handled, number, write):
+            case effects.WriteChunksEffect(handled, number, write):
                 session = handled.session
                 seqs = await write_chunks(*self.partition_of(session), session, number, write.appends, retry_forever)
                 now().chunks_written(effect, seqs)
-            case WriteValuesEffect(handled, values):
+            case effects.WriteValuesEffect(handled, values):
                 await self._worker.values.write(values, handled.sender)
                 now().values_written(handled)
-            case TrimLogsEffect(handled):
+            case effects.TrimLogsEffect(handled):
                 await self.in_partition_of(handled.session, partial(trim_spent, session=handled.session))
                 now().logs_trimmed(handled)
-            case KeepFailureEffect(handled):
+            case effects.KeepFailureEffect(handled):
                 note = await self.in_partition_of(handled.session, partial(keeper.keep, effect))
                 now().failed_calls.kept(effect, note)
-            case CloseFailuresEffect(handled):
+            case effects.CloseFailuresEffect(handled):
                 await keeper.close(effect, access.parts)
                 now().failed_calls.closed(handled)
-            case PublishNoteEffect(handled):
+            case effects.PublishNoteEffect(handled):
                 await self.in_partition_of(handled.session, partial(keeper.publish, effect))
                 now().failed_calls.published(effect)
-            case FindChainEffect(handled):
+            case effects.FindChainEffect(handled):
                 found = await self.in_partition_of(handled.session, partial(keeper.find, effect))
                 now().failed_calls.chain_found(effect, found)
             case _:
                 await self._do_for_partition(effect)
 
-    async def _do_for_partition(self, effect: Effect) -> None:
+    async def _do_for_partition(self, effect: effects.Effect) -> None:
         access, now, dispatcher = self._access, self._now, self._dispatcher
         match effect:
-            case ReadFramesEffect():
+            case effects.ReadFramesEffect():
                 upto, runs = await retry_forever(partial(access.frames, *effect, dispatcher.progress.started))
                 now().frames_read(effect, upto, runs)
-            case LoadCheckpointEffect(session=session):
+            case effects.LoadCheckpointEffect(session=session):
                 [newest] = await retry_forever(partial(access.newest, [session]))
                 now().progress.checkpoint_loaded(effect, *newest)
-            case LoadAlarmsEffect():
+            case effects.LoadAlarmsEffect():
                 span, alarms = await retry_forever(partial(access.alarms, self._names, *effect))
                 upto = await retry_forever(access.committed) if alarms and dispatcher.shares != ALL_SHARES else 0
                 now().progress.alarms_loaded(effect, span, alarms, upto)
-            case WriteBookmarksEffect(span=span, bodies=bodies):
+            case effects.WriteBookmarksEffect(span=span, bodies=bodies):
                 sender_id = sender_id_of(BOOKMARK_SENDER, secrets.token_hex(16))
                 outcome = await retry_forever(partial(access.write_run, self._names.alarms(span), sender_id, 1, bodies))
                 now().progress.bookmarks_written(effect, not outcome.code)
@@ -242,7 +220,7 @@ class SessionIO:
                 self._now().loaded(one.handled, number, body, heads.get(one.handled.session, 0))
         return len(loads)
 
-    async def _check(self, checks: list[CheckCommitEffect], access: PartitionAccess, names: GroupSessionNames) -> int:
+    async def _check(self, checks: list[effects.CheckCommitEffect], access: PartitionAccess, names: GroupSessionNames) -> int:
         groups = await access.workers() if any(one.claim for one in checks) else {}
         connected = {worker for workers in groups.values() for worker in workers}
         commits = [self._commits(one.handled, names) for one in checks]
@@ -266,7 +244,7 @@ class SessionIO:
                 self._now().read(effect, runs, passed, head)
         return len(found)
 
-    async def _extents(self, access: PartitionAccess, sessions: list[HandledSession]) -> dict[str, tuple[int, int]]:
+    async def _extents(self, access: PartitionAccess, sessions: list[effects.HandledSession]) -> dict[str, tuple[int, int]]:
         """Return each session's last seq, and the seq up to which its missing messages are skipped without being reported."""
         extents = await access.history.extents(one.session for one in sessions)
         passed = {session: extent.deleted_upto for session, extent in extents.items()}
@@ -288,7 +266,7 @@ class SessionIO:
             return read._replace(upto=max(read.upto, min(trimmed.first_available - 1, read.handled.head)))
         return read
 
-    async def _trim(self, trims: list[TrimSessionEffect], *_: object) -> int:
+    async def _trim(self, trims: list[effects.TrimSessionEffect], *_: object) -> int:
         await asyncio.gather(*(self._access.history.trim(*one) for one in trims), return_exceptions=True)
         return len(trims)
 

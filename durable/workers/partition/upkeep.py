@@ -15,10 +15,8 @@ from trilogue.actors.runtime.event_log import HANDLER_LOGS
 from trilogue.client.commit_io.partition_io import PartitionAccess
 from trilogue.durable.bookkeeping import failure_review, sweeping
 from trilogue.durable.bookkeeping.failure_eviction import FloodGuard
-from trilogue.durable.bookkeeping.failure_review import review_withdrawn
 from trilogue.durable.bookkeeping.kept_outcomes import release_kept
 from trilogue.durable.bookkeeping.session_lists import SuspendedList, review_parked, trim_reports
-from trilogue.durable.bookkeeping.sweeping import expire_events
 from trilogue.durable.handlers.group import Group
 from trilogue.durable.replay.continuing import awaited_calls
 from trilogue.durable.workers.rules.dispatcher import Dispatcher
@@ -93,7 +91,7 @@ class PartitionUpkeep:
         if self._is_responsible and self._clock() >= self._failures_due_s:
             await self._floods.bound_lists(access, names)
             await failure_review.review_failures(access, names)
-            await review_withdrawn(access, names)
+            await failure_review.review_withdrawn(access, names)
             self._failures_due_s = self._clock() + access.limits.failures_review_ms / 1000
         await self._floods.record(access, names)
 
@@ -102,7 +100,7 @@ class PartitionUpkeep:
             try:
                 await review_parked(self._access, self._names)
                 await release_kept(self._access, self._names, awaited_calls)
-                await expire_events(self._access, self._names)
+                await sweeping.expire_events(self._access, self._names)
                 await trim_reports(self._access, self._names)
             finally:
                 self._lists_due_s = self._clock() + REVIEW_S

@@ -49,6 +49,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final
 
+from trilogue.actors.protocol import invariants, provenance
 from trilogue.actors.protocol.delivery.contests import Begun
 from trilogue.actors.protocol.delivery.shares import ALL_SHARES, share_of
 from trilogue.actors.protocol.format.handler_sessions import LogKind
@@ -57,9 +58,7 @@ from trilogue.actors.protocol.format.idempotency_keys import with_late_calls
 from trilogue.actors.protocol.format.records import ERASED, RUN, RUN_FIELDS, Run, headers_of
 from trilogue.actors.protocol.format.refusals import Code
 from trilogue.actors.protocol.ids import HIDDEN, OUTBOX_ID_HEX_DIGITS, is_imported_id, sender_id_of, sender_of
-from trilogue.actors.protocol.invariants import violated
 from trilogue.actors.protocol.limits import Limits
-from trilogue.actors.protocol.provenance import original_times_us
 from trilogue.actors.protocol.sequencing.conditional_writes import SHARED_ID, RunOutcome
 from trilogue.commits.calls.continuations import CONTINUED_MARK
 from trilogue.commits.calls.outcomes import Cancellation, cancelled_outcome
@@ -70,6 +69,7 @@ from trilogue.commits.long_calls import Timeouts, remaining, unreceived_among
 from trilogue.commits.state_log import INLINE_BYTES_MAX, StoredState
 from trilogue.commits.timers import first_due_us
 from trilogue.durable.call_machine import CallMachine
+from trilogue.durable.workers.rules import endings, pending_events, validation
 from trilogue.durable.workers.rules.effects import (
     CallHandlerEffect,
     CallResult,
@@ -101,11 +101,6 @@ from trilogue.durable.workers.rules.effects import (
     WriteValuesEffect,
     named_run,
 )
-from trilogue.durable.workers.rules.endings import (
-    cancelling,
-    settling,
-    with_late_signals,
-)
 from trilogue.durable.workers.rules.failed_events import FailedCalls
 from trilogue.durable.workers.rules.next_commits import (
     CLEARED,
@@ -130,23 +125,10 @@ from trilogue.durable.workers.rules.next_commits import (
 from trilogue.durable.workers.rules.old_imports import displaced_writes
 from trilogue.durable.workers.rules.parties import PartyLoad
 from trilogue.durable.workers.rules.partition_progress import NEVER, PartitionProgress
-from trilogue.durable.workers.rules.pending_events import (
-    DEATHS_MAX,
-    as_arrived,
-    count_echo,
-    deaths_of,
-    guarded,
-    next_events,
-    next_message,
-    pause_before,
-    runs_after,
-    runs_up_to,
-    watch_claim,
-)
+from trilogue.durable.workers.rules.pending_events import deaths_of, guarded, next_events, pause_before, watch_claim
 from trilogue.durable.workers.rules.phases import COMMITTING, IDLE, READY, RUNNING, Phase
 from trilogue.durable.workers.rules.scheduler import Alarm, Arrival, CallScheduler
 from trilogue.durable.workers.rules.state_keeper import StateCache, StateKeeper, parked_without_log, with_cached_timers
-from trilogue.durable.workers.rules.validation import validate_sessions
 
 if TYPE_CHECKING:
     from trilogue.durable.handlers.group import Handler
@@ -207,7 +189,7 @@ class Dispatcher:
 
     def validate(self) -> None:
         """Raise `InvariantBroken` if the state is inconsistent. This visits every session, so only tests call it."""
-        validate_sessions(self, self._idle, self._idle_bytes)
+        validation.validate_sessions(self, self._idle, self._idle_bytes)
 
     # ------------------------------------------------------------------ the partition
 
@@ -388,7 +370,7 @@ class Dispatcher:
         sender_id = run.sender_id if run.kind in (RUN, ERASED) else sender_id_of(sender_of(run.sender_id), SHARED_ID)
         if headers:
             size += sum(map(len, headers))
-        times = original_times_us(run.sender_id, run.sent_at_us, run.stored_at_us, headers)
+        times = provenance.original_times_us(run.sender_id, run.sent_at_us, run.stored_at_us, headers)
         waiting.append(
             _new(PendingRun, (run.first_seq, sender_id, run.stored_at_us, bodies, size, headers, times, run.kind == ERASED))
         )
@@ -464,8 +446,8 @@ class Dispatcher:
                 self._load_log(handled, commit, kind)
             return True
         if commit.moved is not None and commit.moved.arrivals:
-            handled.waiting = as_arrived(handled.waiting, commit.moved.arrivals)
-        runs = runs_after(handled, commit.cursor) if handled.head > commit.cursor else []
+            handled.waiting = pending_events.as_arrived(handled.waiting, commit.moved.arrivals)
+        runs = pending_events.runs_after(handled, commit.cursor) if handled.head > commit.cursor else []
         if not runs and handled.head > commit.cursor:
             self._read_after(handled, commit.cursor)
             return True
@@ -492,16 +474,16 @@ class Dispatcher:
             if (seq := min(commit.cancelled)) == commit.cursor + 1:
                 self._pass_cancelled(handled, commit)
                 return
-            runs = runs_up_to(runs, seq - 1)
+            runs = pending_events.runs_up_to(runs, seq - 1)
         if runs and CONTINUED_MARK in runs[0].bodies[commit.cursor + 1 - runs[0].first_seq]:  # Its stop needs its journal.
             if self.failed_calls.must_find_chain(handled, commit):
                 return
-            runs = runs_up_to(runs, commit.cursor + 1)
+            runs = pending_events.runs_up_to(runs, commit.cursor + 1)
         if commit.signals and runs and (stopped := first_stopped(handled, commit)) is not None:
             if stopped == commit.cursor + 1:
                 self.failed_calls.stop(handled, commit)
                 return
-            runs = runs_up_to(runs, stopped - 1)
+            runs = pending_events.runs_up_to(runs, stopped - 1)
         state = self.states.state_of(handled, commit.state) if commit.state.startswith(MANIFEST) else commit.state
         if state is None:
             self._load_log(handled, commit, LogKind.STATE)
@@ -512,7 +494,7 @@ class Dispatcher:
         effect = _new(CallHandlerEffect, call)
         if commit.claim is not None or self._is_careful or commit.cursor < handled.claims.singly_upto:
             effect = guarded(effect, self._is_careful)
-            if effect.deaths >= DEATHS_MAX:
+            if effect.deaths >= pending_events.DEATHS_MAX:
                 self.failed_calls.after_deaths(effect, self.now_us)
                 return
         if handled.has_had_call:
@@ -674,7 +656,7 @@ class Dispatcher:
                 self.effects.append(SignalCallEffect(handled))
             if lost is not None:
                 signals = [*lost.signals, *remaining(added, lost.cursor, {})]
-                lost = with_late_signals(lost, added)._replace(cancelled=newest.cancelled, signals=signals)
+                lost = endings.with_late_signals(lost, added)._replace(cancelled=newest.cancelled, signals=signals)
                 self._write(handled, lost, waiter)
         elif waiter is not None:
             self.effects.append(ResumeCallEffect(waiter, False))
@@ -687,7 +669,7 @@ class Dispatcher:
         sends: Sequence[tuple[str, Content]] = ()
         passed = commit.passing_cancelled(outcome, handled.number + 1, self._limits)
         if runner is not None:
-            passed = cancelling(passed, event := next_message(handled, commit.cursor))
+            passed = endings.cancelling(passed, event := pending_events.next_message(handled, commit.cursor))
             sends = runner.error_replies(event, outcome) if why == Cancellation.REQUESTED else ()
         self._commit(handled, passed, sends)
 
@@ -776,7 +758,7 @@ class Dispatcher:
         `result` is None if the call was cancelled or never started.
         """
         if handled.machine is None:
-            violated("only a handler that was called has a result")
+            invariants.violated("only a handler that was called has a result")
         if result is None or result.waiter is None:
             handled.machine = None
             if handled.phase is RUNNING:
@@ -819,7 +801,7 @@ class Dispatcher:
                 self.effects.append(ResumeCallEffect(waiter, False))
             return
         if not last.cursor <= cursor <= handled.head:
-            violated("a call's cursor lies between the last cursor and the head")
+            invariants.violated("a call's cursor lies between the last cursor and the head")
         if cursor > last.cursor or (result.failure is None and waiter is None and not result.is_restart):
             handled.tries = 0
         if result.acted_on:
@@ -853,7 +835,7 @@ class Dispatcher:
             self.failed_calls.take_failure(handled, last, commit, result, self.now_us)
             return
         may_echo = (sends or result.steps_timer) and commit.suspension is None and not result.is_restart
-        if may_echo and (warning := count_echo(handled, last, commit, sends, self.now_us)):
+        if may_echo and (warning := pending_events.count_echo(handled, last, commit, sends, self.now_us)):
             self.effects.append(warning)
         self._commit(handled, commit, sends)
 
@@ -934,7 +916,7 @@ class Dispatcher:
     ) -> None:
         """Write the next commit with `sends`. If needed, also schedule a timer wake-up or list the session as parked."""
         if (continuing := handled.continuing) is not None and commit.cursor >= continuing.seq and handled.commit is not None:
-            commit, handled.continuing = settling(commit, handled.commit, continuing), None
+            commit, handled.continuing = endings.settling(commit, handled.commit, continuing), None
         if commit.signals and (unreceived := unreceived_among(commit.signals, commit.cursor, commit.taken)):
             commit = commit._replace(signals=[one for one in commit.signals if one.seq > commit.cursor] or ())
             sends = [*sends, *reporting(self._names, handled.session, unreceived)]
@@ -1044,7 +1026,7 @@ class Dispatcher:
             return
         handled = write.handled
         if (commit := handled.commit) is None:
-            violated("a send was written before its commit")
+            invariants.violated("a send was written before its commit")
         if outcome.code == Code.CONFLICTING_RETRY and (instead := displaced_writes(write, commit)):
             handled.sends_in_flight += len(instead)
             self.effects += instead

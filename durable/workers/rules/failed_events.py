@@ -23,8 +23,7 @@ from trilogue.commits.commit import (
 )
 from trilogue.commits.failures import CallError, EndedCall, FailureNote, ended_call, error_of
 from trilogue.commits.timers import without
-from trilogue.durable.replay.journal import has_done_work
-from trilogue.durable.replay.recorder import journal_of
+from trilogue.durable.replay import journal, recorder
 from trilogue.durable.retries import DEFAULT_RETRY, DeadLetter
 from trilogue.durable.workers.rules.effects import (
     CallHandlerEffect,
@@ -114,7 +113,7 @@ class Failures:
         timer = effect.timer
         reason = f"{effect.deaths} workers have died while they handled this event: it may exhaust memory, or crash a library"
         failure = Parked(reason, now_us, commit.cursor + (not timer), timer, attempts=effect.deaths)
-        if commit.steps and has_done_work(journal_of(commit.steps, effect.journal)):
+        if commit.steps and journal.has_done_work(recorder.journal_of(commit.steps, effect.journal)):
             failure = _stalling(handled, commit, failure.with_error(CallFailed.__name__, reason), must_park=False)
         return self._give_up(handled, commit._replace(claim=None), failure, (), now_us)
 

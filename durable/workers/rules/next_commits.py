@@ -21,8 +21,7 @@ from typing import Final
 from trilogue.actors.protocol.format.handler_sessions import waits_of_suspension
 from trilogue.actors.protocol.ids import is_handler_id, sender_of
 from trilogue.actors.protocol.limits import Limits
-from trilogue.commits.calls.call_messages import cause_of_timer
-from trilogue.commits.calls.schedule_rules import with_run
+from trilogue.commits.calls import call_messages, schedule_rules
 from trilogue.commits.commit import (
     NO_LOGS,
     Claim,
@@ -39,16 +38,10 @@ from trilogue.commits.state_log import INLINE_BYTES_MAX
 from trilogue.durable.call_machine import WaitReport
 from trilogue.durable.replay.journal import KeptMessage, Kind, entry_of
 from trilogue.durable.replay.recorder import CALLS, journal_of
-from trilogue.durable.workers.rules.effects import (
-    CallResult,
-    HandledSession,
-    PendingRun,
-    WarnEffect,
-)
-from trilogue.durable.workers.rules.pending_events import next_message
+from trilogue.durable.workers.rules import effects, pending_events
 
 CLEARED: Final = pack({})
-_OPTIONAL_FIELDS = [one for one in fields(CallResult) if one.default is not MISSING]
+_OPTIONAL_FIELDS = [one for one in fields(effects.CallResult) if one.default is not MISSING]
 _optional_fields_of = attrgetter(*(one.name for one in _OPTIONAL_FIELDS))
 _DEFAULTS = tuple(one.default for one in _OPTIONAL_FIELDS)
 _new = tuple.__new__  # Much faster than a `NamedTuple`'s constructor, but it needs all fields.
@@ -67,7 +60,7 @@ def unseen_signals(commit: HandlerCommit) -> int:
     return max(0, sum(one.seq == commit.cursor + 1 for one in commit.signals) - commit.suspension.seen)
 
 
-def has_progressed(last: HandlerCommit, result: CallResult) -> bool:
+def has_progressed(last: HandlerCommit, result: effects.CallResult) -> bool:
     """Return whether the result records a step's result, an awaited call or its outcome. A log also shows a wait's end."""
     if result.journal:
         return any(entry_of(one).kind in (Kind.RETURNED, Kind.CALLED, Kind.WOKEN) for one in result.journal)
@@ -94,7 +87,7 @@ def reporting(names: GroupSessionNames, session: str, signals: Sequence[Unreceiv
     return [(names.unreceived_signals(session), pack(signals)), (names.unreceived_list, session.encode())] if signals else []
 
 
-def corrected(handled: HandledSession, commit: HandlerCommit) -> list[Unreceived]:
+def corrected(handled: effects.HandledSession, commit: HandlerCommit) -> list[Unreceived]:
     """Return what withdraws the reports of refused answers, if this commit takes another answer to their question."""
     last, runner = handled.commit, handled.handler.runner
     if last is None or runner is None or not any(last.taken.values()):
@@ -109,10 +102,10 @@ def inherited(signals: Sequence[CallSignal]) -> list[Unreceived]:
     return [Unreceived(one.seq, one.name, b"", "", is_settled=True) for one in signals if one.name != STOP]
 
 
-def warning_of(handled: HandledSession, signal: Unreceived) -> WarnEffect:
+def warning_of(handled: effects.HandledSession, signal: Unreceived) -> effects.WarnEffect:
     """Return the warning that shows the first unreceived signal of a class in the worker's log, and in a test."""
     text = f"call {signal.seq} of {handled.session!r} never got the signal {signal.name!r}, because {signal.reason}"
-    return WarnEffect(f"signal {handled.handler.pattern}", f"{text}: `trilogue handlers status` lists all such signals")
+    return effects.WarnEffect(f"signal {handled.handler.pattern}", f"{text}: `trilogue handlers status` lists all such signals")
 
 
 def precede(signals: Sequence[CallSignal], timed_out: Timeouts) -> bool:
@@ -126,17 +119,17 @@ def overtakes_stop(signals: Sequence[CallSignal], cursor: int, failure: Parked |
     return any(one.name == STOP and one.seq <= upto and one.seq != known_seq for one in signals)
 
 
-def is_late(signals: Sequence[CallSignal], result: CallResult) -> bool:
+def is_late(signals: Sequence[CallSignal], result: effects.CallResult) -> bool:
     """Return whether the result must be discarded, because one of these signals was stored first."""
     report = result.waits or WaitReport()
     return precede(signals, report.timed_out) or overtakes_stop(signals, result.cursor, result.failure, report.stop_seq)
 
 
-def first_stopped(handled: HandledSession, commit: HandlerCommit) -> int | None:
+def first_stopped(handled: effects.HandledSession, commit: HandlerCommit) -> int | None:
     """Return the seq of the first message that has a stop, and need not run again (*stops*). The next one must be buffered."""
     handler, has_begun = handled.handler, bool(commit.steps)
     if not has_begun and commit.claim is not None and handler.is_async:
-        has_begun = handler.runner is None or handler.runner.may_wait(next_message(handled, commit.cursor).body)
+        has_begun = handler.runner is None or handler.runner.may_wait(pending_events.next_message(handled, commit.cursor).body)
     begun = commit.cursor + (has_begun and not commit.steps_timer)
     return min((one.seq for one in commit.signals if one.name == STOP and one.seq > begun), default=None)
 
@@ -151,7 +144,7 @@ def kept_message(commit: HandlerCommit, logged: Sequence[bytes] | None = None) -
 
 def commit_after(
     last: HandlerCommit,
-    result: CallResult,
+    result: effects.CallResult,
     state: bytes,
     number: int,
     limits: Limits,
@@ -164,8 +157,8 @@ def commit_after(
     past_runs = last.past_runs
     if steps_timer and timers is not last.timers:  # The timer's event has finished.
         due_us, body = last.timers[steps_timer]
-        trail = with_timer(trail, cursor, steps_timer, due_us, cause_of_timer(body))
-        past_runs = with_run(past_runs, steps_timer, due_us, body)
+        trail = with_timer(trail, cursor, steps_timer, due_us, call_messages.cause_of_timer(body))
+        past_runs = schedule_rules.with_run(past_runs, steps_timer, due_us, body)
     if result.forgets:
         last = last._replace(results={})
     results, archive = last.next_results(result.results, number, limits) if result.results or last.archive else ({}, ())
@@ -194,7 +187,7 @@ def commit_after(
 
 
 def plain_commit_after(
-    last: HandlerCommit, result: CallResult, handled: HandledSession, limits: Limits
+    last: HandlerCommit, result: effects.CallResult, handled: effects.HandledSession, limits: Limits
 ) -> HandlerCommit | None:
     """Return the finished next commit if a client's call has only changed a small state and returned, or else None."""
     if _optional_fields_of(result) != _DEFAULTS:
@@ -214,7 +207,7 @@ def plain_commit_after(
     return _new(HandlerCommit, (*first, results, archive, trail, *RARE_DEFAULTS))
 
 
-def with_callers(commit: HandlerCommit, last: HandlerCommit, runs: Sequence[PendingRun], number: int) -> HandlerCommit:
+def with_callers(commit: HandlerCommit, last: HandlerCommit, runs: Sequence[effects.PendingRun], number: int) -> HandlerCommit:
     """Return commit `number`, which has an `archive`, with its `awaited_by`. `runs` include the calls that it ends."""
     new = {}
     for run in runs:
@@ -247,13 +240,13 @@ def passing_deleted(commit: HandlerCommit, upto: int) -> HandlerCommit:
     return passed._replace(steps=commit.steps, call_seqs=commit.call_seqs) if commit.steps_timer else passed
 
 
-def has_run_cancelled(last: HandlerCommit, result: CallResult) -> bool:
+def has_run_cancelled(last: HandlerCommit, result: effects.CallResult) -> bool:
     """Return whether the call has begun a message that was cancelled while the call was running."""
     is_in_message = not result.steps_timer and (result.waiter is not None or result.failure is not None or bool(result.steps))
     return min(last.cancelled) <= result.cursor + is_in_message
 
 
-def before_erased(commit: HandlerCommit, runs: Sequence[PendingRun]) -> list[PendingRun]:
+def before_erased(commit: HandlerCommit, runs: Sequence[effects.PendingRun]) -> list[effects.PendingRun]:
     """Return the runs that a handler gets before it meets an erased message. If there are none, it skips the next message."""
     if runs[0].is_erased and commit.parked is None and (kept := kept_message(commit)) is not None:
         return [runs[0]._replace(bodies=[kept.body], headers=[kept.headers] if kept.headers else (), is_erased=False)]

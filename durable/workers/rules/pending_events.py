@@ -29,12 +29,7 @@ from typing import Any, Final
 
 from trilogue.actors.protocol.format.headers import Content
 from trilogue.actors.protocol.format.records import headers_of
-from trilogue.actors.protocol.ids import (
-    IMPORTED_ID,
-    is_imported_id,
-    sender_id_of,
-    sender_of,
-)
+from trilogue.actors.protocol.ids import IMPORTED_ID, is_imported_id, sender_id_of, sender_of
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.sequencing.conditional_writes import SHARED_ID
 from trilogue.commits.calls.call_messages import OutgoingCall, StoredEvent
@@ -42,14 +37,8 @@ from trilogue.commits.commit import HandlerCommit, ParkCause, Parked
 from trilogue.commits.origins import Arrivals, SenderKind
 from trilogue.commits.timers import first_due_us
 from trilogue.durable.retries import RetryPolicy
-from trilogue.durable.workers.rules.effects import (
-    CallHandlerEffect,
-    Claiming,
-    HandledSession,
-    PendingRun,
-    WarnEffect,
-    named_run,
-)
+from trilogue.durable.workers.rules import effects
+from trilogue.durable.workers.rules.effects import CallHandlerEffect, Claiming, HandledSession, PendingRun, WarnEffect
 
 # If the log's time is ahead of this worker's by at most this much, a message waits for the timers that precede it.
 CLOCK_SKEW_US_MAX: Final = 5_000_000
@@ -103,7 +92,7 @@ def next_message(handled: HandledSession, cursor: int) -> StoredEvent:
 def messages_of(runs: Sequence[Sequence[Any]]) -> list[StoredEvent]:
     return [
         StoredEvent(run.first_seq + at, run.sender_id, body, headers[at] if headers else b"")
-        for run, headers in zip(map(named_run, runs), map(headers_of, runs), strict=True)
+        for run, headers in zip(map(effects.named_run, runs), map(headers_of, runs), strict=True)
         for at, body in enumerate(run.bodies)
     ]
 

@@ -15,15 +15,8 @@ from typing import Any, Final, NamedTuple
 from trilogue.actors.protocol.caches import BoundedCache
 from trilogue.actors.protocol.format.handler_sessions import LogKind
 from trilogue.actors.protocol.limits import Limits
-from trilogue.commits.chunked_log import (
-    MISSING_JOURNAL,
-    MISSING_TIMERS,
-    is_manifest,
-    manifest_of,
-    states_of,
-    trimmed_before,
-    with_index,
-)
+from trilogue.commits import chunked_log
+from trilogue.commits.chunked_log import MISSING_JOURNAL, manifest_of, trimmed_before
 from trilogue.commits.commit import GroupSessionNames, HandlerCommit, Parked, RecordLogs
 from trilogue.commits.state_log import StoredState, inline, next_write, snapshot
 from trilogue.commits.timers import TimerIndex, UnreadTimers
@@ -93,7 +86,7 @@ class StateKeeper:
     ) -> StoredState | WriteChunksEffect:
         """Return the stored form of the state that follows the commit's `packed` one, or the chunks to write first."""
         former = handled.stored if handled.stored is not None and handled.stored.packed == packed else inline(packed)
-        if state is former.state and is_manifest(packed):
+        if state is former.state and chunked_log.is_manifest(packed):
             return former
         write = next_write(former, state, self._limits)
         if write is None and must_log and state:
@@ -109,7 +102,7 @@ class StateKeeper:
             return []
         former = manifest_of(before) if handled.stored is None or handled.stored.packed != before else handled.stored.manifest
         stored, handled.next_stored = handled.next_stored, None
-        if stored is None or stored.packed != packed or not is_manifest(packed):
+        if stored is None or stored.packed != packed or not chunked_log.is_manifest(packed):
             handled.stored = None
             self.cache.drop(handled.session)
             manifest = manifest_of(packed)
@@ -119,18 +112,18 @@ class StateKeeper:
             handled.stored, manifest = stored, stored.manifest
             self.cache.put(handled.session, stored)
         seq = trimmed_before(former, manifest)
-        return [TrimSessionEffect(states_of(self._names, handled.session), seq)] if seq else []
+        return [TrimSessionEffect(chunked_log.states_of(self._names, handled.session), seq)] if seq else []
 
 
 def with_cached_timers(cache: StateCache, session: str, commit: HandlerCommit) -> HandlerCommit:
     index = cache.get_timers(session, commit.logs.timers) if commit.logs and commit.logs.logged_timers is None else None
-    return commit if index is None else with_index(commit, index)
+    return commit if index is None else chunked_log.with_index(commit, index)
 
 
 def parked_without_log(commit: HandlerCommit, now_us: int) -> HandlerCommit:
     """Return the commit that parks a session, because its `unread_log` lacks chunks."""
     if isinstance(commit.timers, UnreadTimers):
-        parked = Parked(MISSING_TIMERS, now_us, commit.cursor)
+        parked = Parked(chunked_log.MISSING_TIMERS, now_us, commit.cursor)
     else:
         parked = Parked(MISSING_JOURNAL, now_us, commit.cursor + (not commit.steps_timer), commit.steps_timer, attempts=1)
     return commit._replace(parked=parked, claim=None)

@@ -231,6 +231,7 @@ def test_rescue_reports_possible_data_loss_if_too_many_stores_are_lost(tmp_path:
     with started(tmp_path, min_copies=2) as system:
         send(system, b"1")
         lose(system, "store-2", "store-3")
+        system.until("store-4", state="open")
 
         async def facts() -> RescueFacts:
             async with AsyncExitStack() as stack:

@@ -40,10 +40,10 @@ from trilogue.actors.protocol.format.records import (
     LowWatermark,
     Properties,
     TrimRecord,
-    pack_records,
 )
 from trilogue.actors.protocol.ids import RELAYED, sender_id_of
 from trilogue.actors.protocol.layout import Layout
+from trilogue.actors.protocol.sequencing.conditional_writes import SHARED_ID
 from trilogue.actors.protocol.sequencing.mutations import APPEND, CREATE, DELETE, REPLACE, Mutation, number_of
 from trilogue.actors.protocol.sequencing.placements import IMPORT_SENDER, Origin, PlacedMessage, Placement
 from trilogue.actors.protocol.sequencing.sequencer import Sequencer
@@ -57,9 +57,10 @@ HOUR_US = 3_600_000_000
 SESSIONS = ["room-1", "room-2", "room-" + "long" * 50, "last-1", "kept"]
 SENDERS = ["ann", "bob"]
 PRODUCER = "web/" + RELAYED.ljust(32, "0")
+WRITER = sender_id_of("dan", SHARED_ID)
 WEIGHTS = {
     "send": 20, "send_with_keys": 30, "abandon": 2, "edit": 3, "erase": 6, "trim": 2, "delete": 3, "clear": 2, "close": 1,
-    "append_batch": 2, "import_": 2, "move": 2,
+    "write": 8, "append_batch": 2, "import_": 2, "move": 2,
 }  # fmt: skip
 
 
@@ -155,6 +156,12 @@ class History:
     def send_with_keys(self, session):
         keys = self.rng.choices("abcde", k=self.rng.choice([1, 1, 3]))
         self.submit(session, [key.encode() * 2000 for key in keys], keys)
+
+    def write(self, session):
+        """Unlike a stream's numbers, those of `write` have no gaps."""
+        if not self.look(session).properties.closed:
+            self.last_n[session] += 1
+            self.sequencer.write(None, [[session, WRITER, self.last_n[session], [1], [bytes(2000)]]], self.now_us)
 
     def abandon(self, session):
         self.submit(session, [b""], given_up=[0])
@@ -284,9 +291,9 @@ def changed(frames, change, is_wanted):
     """Return the log with the records `change(item)` in place of the last wanted record. Its CRCs stay valid."""
     for at in reversed(range(len(frames))):
         items = [item for item, _, _ in items_of(frames[at])]
-        if (k := next((k for k, item in enumerate(items) if is_wanted(item)), None)) is not None:
+        if (k := max((k for k, item in enumerate(items) if is_wanted(item)), default=None)) is not None:
             items[k : k + 1] = change(items[k])
-            return [*frames[:at], with_records(frames[at], [*map(pack_records, items)]), *frames[at + 1 :]]
+            return [*frames[:at], with_records(frames[at], items), *frames[at + 1 :]]
     raise AssertionError("the log has no such record")
 
 
@@ -305,7 +312,7 @@ def test_damage_is_found_in_a_log_that_is_compacted_and_folded(new_store, seed):
     history.delete("room-1")  # It may be closed.
     for key in ("first", "first", "second"):
         history.submit("room-1", [b"x"], [key])
-    history.send("room-1")
+    history.write("room-1")
     history.commit()
     healthy = history.mixed()
     assert problems_of([healthy], history.rng) == []

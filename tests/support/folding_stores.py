@@ -117,7 +117,7 @@ class Log:
             prev_crc=self.crc,
             count=len(records),
             committed_upto=self.last,
-            payload=pack_records([[*record] for record in records]),
+            payload=pack_records([*records]),
         )
         self.last += 1
         for store in self.stores:

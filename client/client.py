@@ -1057,7 +1057,7 @@ class Client:
         routes: Routes = Routes(found, lambda: self._find(routes.cluster), self._limits, self._tasks)
         if self._parts is not None:
             routes.continue_from(self._parts.links.routes)
-            self._outbox.unroute()
+            self._outbox.renew_flows()
             self._outbox.window.is_on = False
             self._polled = []
         self._outbox.rights = lambda: routes.trust.rights

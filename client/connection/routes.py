@@ -155,6 +155,7 @@ class Routes:
         self.trust = earlier.trust
         self.addresses = dict(earlier.addresses)
         self.cluster = earlier.cluster
+        self.layout = earlier.layout
         self.on_reached = earlier.on_reached
         self.restores = earlier.restores
 

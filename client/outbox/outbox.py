@@ -402,9 +402,9 @@ class Outbox:
         if (layout := Layout(partitions, generation)) != self.layout:
             self._reroute(layout)
 
-    def unroute(self) -> None:
-        """End all flows. The messages in flight are submitted again after the next `route`."""
-        self._reroute(None)
+    def renew_flows(self) -> None:
+        """Replace all flows, for new links. The layout stays, because one flow cannot keep several logs' parcels in order."""
+        self._reroute(self.layout)
 
     def _reroute(self, layout: Layout | None) -> None:
         ended = self.all_flows

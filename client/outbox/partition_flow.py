@@ -104,13 +104,14 @@ class FlowOwner(Protocol):
 class StreamQueue:
     """The parcels of one stream for one log. The first `sent` are in flight."""
 
-    __slots__ = ("is_held", "parcels", "sent", "stream", "tried_at", "tries")
+    __slots__ = ("has_gone_back", "is_held", "parcels", "sent", "stream", "tried_at", "tries")
 
     def __init__(self, stream: Stream) -> None:
         self.stream = stream
         self.parcels: deque[Parcel] = deque()
         self.sent = 0
         self.is_held = False  # True after a refusal, until the next retry.
+        self.has_gone_back = False  # True from a refusal for a missing number until the next ack.
         self.tried_at = 0.0
         self.tries = 0
 
@@ -344,12 +345,12 @@ class PartitionFlow:
             for parcel in lane.parcels:
                 parcel.id, parcel.outcome = 0, None
 
-    def _rewind(self, lane: StreamQueue) -> None:
-        """Start again from the lane's first parcel. An ack of a parcel still counts until that is resubmitted."""
-        for parcel in islice(lane.parcels, lane.sent):
+    def _rewind(self, lane: StreamQueue, at: int = 0) -> None:
+        """Start again from the lane's parcel with this index. An ack of a parcel still counts until that is resubmitted."""
+        for parcel in islice(lane.parcels, at, lane.sent):
             self.in_flight_messages -= len(parcel.columns.ns)
             self.in_flight_bytes -= parcel.size_bytes
-        lane.sent = 0
+        lane.sent = at
         self._repeats.clear()
 
     # ------------------------------------------------------------------ submissions
@@ -553,6 +554,7 @@ class PartitionFlow:
         if at:
             return
         took_s = now - parcels[0].sent_at
+        lane.has_gone_back = False
         lane.is_held, lane.tried_at, lane.tries = False, now, 0
         while parcels and (outcome := parcels[0].outcome) is not None:
             parcel = parcels.popleft()
@@ -582,8 +584,12 @@ class PartitionFlow:
             lane.is_held, lane.tried_at = True, now
         elif refused.last_n < acked_n and lane.parcels[at].was_first:  # Any other refusal may be older than that ack.
             self._has_lost(lane, session)
+        elif at and lane.has_gone_back:  # Only the ack of an earlier parcel tells that its last number has left no record.
+            self._rewind(lane, at)
+            lane.is_held = True
         else:
             self._rewind(lane)
+            lane.has_gone_back = True
         return False
 
     def _has_lost(self, lane: StreamQueue, session: str) -> None:
@@ -591,7 +597,8 @@ class PartitionFlow:
         text = f"partition {partition} lacks messages that it had acked to this outbox, the last of them in session {session!r}"
         if self.was_restored:
             self._rewind(lane)
-            del lane.stream.acked[self.log]
+            for stream in {*self.lanes, *self._outbox.streams.values()}:  # One report stands for all streams.
+                stream.acked.pop(self.log, None)
             self._outbox.report_restore(self, lane, f"{text}, as after a restore from a backup")
         else:
             for one in self.lanes.values():

@@ -5,6 +5,7 @@ import pytest
 from outbox_harness import LIMITS, Caller, MemoryFile, OutboxHarness, seqs
 from trilogue.actors.protocol.errors import ConflictingRetry, Forbidden, GivenUp, OutboxDiskFull, OutboxUnusable, ProofOfLoss
 from trilogue.actors.protocol.format.refusals import Code
+from trilogue.actors.protocol.ids import partition_of
 from trilogue.actors.protocol.limits import OUTBOX_DISK_TRIES, Limits
 from trilogue.client.outbox.deadlines import Deadlines
 from trilogue.client.outbox.parcels import Attachment
@@ -152,6 +153,37 @@ def test_after_a_restore_the_loss_is_reported_once_and_the_messages_of_the_previ
     finish(file, later)
     assert seqs(callers) == ([ProofOfLoss, 2] if has_waiter else [2])
     assert isinstance(later.outbox.failures.take(), ProofOfLoss) != has_waiter
+
+
+def test_after_a_restore_a_side_stream_does_not_report_the_same_loss_later():
+    file, bench = opened()
+    bench.outbox.prepare = lambda *_: True
+    bench.post(b"lost")
+    bench.outbox.enqueue_attached(Attachment("shop", [b"large"]), "blue", b"lost", "ann", Caller(), 1, None)
+    finish(file, bench)
+    later = OutboxHarness(file.open())
+    later.outbox.prepare, later.flow.was_restored = bench.outbox.prepare, True
+    callers = later.post(b"refused")
+    finish(file, later)
+    later.outbox.enqueue_attached(Attachment("shop", [b"large"]), "blue", b"call", "ann", call := Caller(), 1, None)
+    finish(file, later)
+    assert seqs([*callers, call]) == [ProofOfLoss, 1]
+
+
+@pytest.mark.guarantee("G10")
+def test_a_batch_of_several_partitions_is_rewritten_whole_while_the_client_connects_again():
+    file = MemoryFile()
+    (outbox := file.open()).route(partitions=2)
+    names = [next(name for name in map(str, range(9)) if partition_of(name, 2) == partition) for partition in (0, 1)]
+    callers = [Caller() for _ in range(6)]
+    for k, caller in enumerate(callers):
+        outbox.enqueue(names[k % 2], b"%d" % k, "ann", caller, 1)
+        if k % 2:
+            file.commit_all()
+    outbox.renew_flows()
+    assert Deadlines(outbox).cancel(callers[3])
+    file.commit_all()
+    assert file.bodies == [b"0", b"1", b"2", b"4", b"5"]
 
 
 @pytest.mark.guarantee("G5")

@@ -8,6 +8,7 @@ from outbox_harness import Caller, OutboxHarness, seqs
 from trilogue import wire
 from trilogue.actors.protocol.errors import (
     ConflictingRetry,
+    Forbidden,
     GivenUp,
     InvalidSender,
     InvalidSession,
@@ -324,6 +325,22 @@ def test_a_refused_message_fails_alone_and_nothing_is_resubmitted(code, error):
     callers += bench.post(b"5")
     bench.serve()
     assert (seqs(callers), len(bench.sent)) == ([1, error, 2, error, 3], 2)
+
+
+def test_a_refusal_that_always_overtakes_the_ack_of_a_forbidden_message_does_not_cause_endless_resends():
+    """A forbidden row leaves no record, so the next submission is refused at once, while the ack waits for a commit."""
+    bench = OutboxHarness(limits=PAIRS)
+    bench.log.refuse = lambda _, __, n: (Code.FORBIDDEN, "no", 0) if n == 2 else None
+    callers = bench.post(b"1", b"2", b"3")
+    for resent in [[b"1", b"2"], [b"3"]], []:
+        bench.submitted()
+        acked, refused = map(bench.log.response_to, bench.sent[-2:])
+        bench.flow.refused(0.0, refused)
+        assert bench.submitted() == resent
+    bench.flow.acked(0.0, acked)
+    assert bench.submitted() == [[b"3"]]
+    bench.ack()
+    assert seqs(callers) == [1, Forbidden, 2]
 
 
 @pytest.mark.guarantee("G8")

@@ -37,7 +37,7 @@ class Submit(Message, tag=21):
     """Store the messages of a stream (``streams``). The response is ACKED or REFUSED, with the same `id`.
 
     The batch's `ns` ascend. Its `origins`, `seqs` and `stored_at_us` are ignored. Each row has its own check of rights.
-    Without a `secret`, nothing is stored: the response only says which rows the log has, under their own `origins` and `ns`.
+    Without a `secret`, the rows are looked up and stored under their own `origins` and `ns` (``former_numbers``).
     """
 
     right = Right.NONE

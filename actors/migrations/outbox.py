@@ -1,8 +1,8 @@
 """Migrates an outbox file of an earlier format, in place.
 
 **Formats 3 to 5** number the messages of each session and sender from 1, under an *outbox id*. The system may have stored any
-pending one, so each keeps its id and its number as its *former* name, under which the client looks it up before it sends it in
-a stream (``client.outbox.durable``). Format 4 is read like 3, and only 5 has `attachments`.
+pending one, and a copy of the file may send it too. So each keeps its id and its number as its *former* name, under which it is
+stored (``protocol.sequencing.former_numbers``). Format 4 is read like 3, and only 5 has `attachments`.
 
     outbox      one row: the outbox id for new senders
     lanes       (session, sender, outbox_id) -> next_n, retired: the messages below next_n are settled
@@ -27,7 +27,6 @@ same contents.
 
 import contextlib
 import fcntl
-import hashlib
 import logging
 import os
 import shutil
@@ -48,7 +47,6 @@ from trilogue.wire.batches import BATCH
 
 logger = logging.getLogger(__name__)
 
-_FORMER_ROLE: Final = -1
 TRANSACTION_BYTES: Final = 256 * 1024
 """Disk space for the SQLite pages that a migration adds, and for its rollback journal."""
 
@@ -101,7 +99,6 @@ def _number_for_streams(database: sqlite3.Connection) -> None:
     numbers = dict(zip(pending, count(1)))
     given_up = {*execute("SELECT * FROM given_up")}
     execute("DELETE FROM batches")
-    secret = hashlib.blake2b(digest_size=16)
     for _, group in groupby(pending, lambda name: pending[name][0]):
         names = [*group]
         sessions, senders, _, _ = zip(*names, strict=True)
@@ -109,7 +106,6 @@ def _number_for_streams(database: sqlite3.Connection) -> None:
         messages = BATCH, sessions, senders, "", numbers[names[0]], 0, 0, *contents
         former = {numbers[name]: (f"/{name[2]}", name[3]) for name in names}
         payload = msgpack.packb([messages, [numbers[name] for name in names if name in given_up], former])
-        secret.update(payload)
         execute("INSERT INTO batches VALUES (?, ?, ?)", (numbers[names[0]], payload, crc32(payload)))
     execute(
         "CREATE TABLE pieces (n INTEGER NOT NULL, app TEXT NOT NULL, size INTEGER NOT NULL, crc INTEGER NOT NULL,"
@@ -127,9 +123,7 @@ def _number_for_streams(database: sqlite3.Connection) -> None:
     execute("ALTER TABLE pieces RENAME TO attachments")
     execute("CREATE TABLE IF NOT EXISTS system (id TEXT NOT NULL)")
     execute("CREATE TABLE streams (state BLOB NOT NULL)")
-    # Equal copies of a file get the same stream, so that they store each message once.
-    roles = {_FORMER_ROLE: (secret.hexdigest(), ())} if pending else {}
-    execute("INSERT INTO streams VALUES (?)", (msgpack.packb([len(numbers), roles]),))
+    execute("INSERT INTO streams VALUES (?)", (msgpack.packb([len(numbers), {}]),))
 
 
 STEPS: Final[tuple[MigrationStep[Callable[[sqlite3.Connection], None]], ...]] = (

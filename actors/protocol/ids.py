@@ -154,6 +154,12 @@ def is_streamed(sender_id: str) -> bool:
     return sender_id.startswith(STREAMED, -OUTBOX_ID_HEX_DIGITS)
 
 
+def has_random_id(sender_id: str) -> bool:
+    """Return whether this sender id ends with a random outbox id. Every id that has a meaning has eight zeros in a row."""
+    outbox_id = sender_id[-OUTBOX_ID_HEX_DIGITS:]
+    return "0" * 8 not in outbox_id and _HEX_DIGITS.issuperset(outbox_id)
+
+
 def is_handler_id(sender_id: str) -> bool:
     """Return whether this is a handler's sender id, which ends with a commit number instead of a random outbox id."""
     outbox_id = sender_id[-OUTBOX_ID_HEX_DIGITS:]

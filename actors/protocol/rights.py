@@ -37,6 +37,7 @@ from trilogue.actors.protocol.ids import (
     HIDDEN,
     RESERVED,
     SESSION_BYTES_MAX,
+    has_random_id,
     is_handler_id,
     is_imported_id,
     sender_of,
@@ -111,6 +112,8 @@ class Rights:
             return f"the token of {self.name} may not send as a handler: {NEEDS_ALL}"
         if is_imported_id(sender_id):  # An actor drops the sends of an imported call.
             return f"the token of {self.name} may not send as an import: {NEEDS_ALL}"
+        if has_random_id(sender_id):  # The cached numbers of writes do not cover these (``sequencing.former_numbers``).
+            return f"the token of {self.name} may not write under the id of an outbox: {NEEDS_ALL}"
         return self.write_refusal(session, sender_of(sender_id))
 
     def write_refusal(self, session: str, sender: str) -> str:

@@ -66,7 +66,7 @@ from trilogue.client.outbox.parcels import (
     Stream,
     messages_in,
 )
-from trilogue.client.outbox.partition_flow import FORMER, PartitionFlow, StreamQueue
+from trilogue.client.outbox.partition_flow import PartitionFlow, StreamQueue
 from trilogue.client.outbox.submit_pacing import Pacer
 
 GIVEN_UP_BEFORE: Final = GivenUp("this message was given up, and that was already reported", False)
@@ -519,7 +519,7 @@ class Outbox:
         if kept:
             self.keep(stream, parcel.columns.take(kept))
         if moved:
-            stream.successor = stream.successor or (Stream(self._fresh_id()) if stream.secret else self.stream(FORMER))
+            stream.successor = stream.successor or Stream(self._fresh_id())
             flow.add(stream.successor, Parcel(columns := parcel.columns.take(moved)))
             self.changed(columns.ns)
         self.forget(settled)

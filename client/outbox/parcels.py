@@ -134,7 +134,7 @@ def fitting(sizes: Iterable[int], bytes_max: int, overhead_bytes: int = ROW_BYTE
 class Stream:
     """A sequence of messages that each log stores in the order of their numbers (``protocol.sequencing.streams``).
 
-    The stream without a secret stands for the messages of an outbox file of an earlier format. They are only looked up.
+    The stream without a secret stands for the messages of an outbox file of an earlier format, which keep their numbers.
     """
 
     __slots__ = ("acked", "origin", "secret", "successor")

@@ -66,7 +66,6 @@ from trilogue.client.outbox.submit_pacing import EXTENDED_MESSAGES_MIN, PIPELINE
 
 MAIN: Final = 0
 EXPRESS: Final = 1
-FORMER: Final = -1  # For the messages from a file of an earlier format that the system lacks.
 ATTACHED: Final = range(2, 10)
 """The roles of an outbox's streams. If more sessions of a log wait for attachments than these roles, some share a stream."""
 STALLED_S: Final = 0.25
@@ -434,6 +433,8 @@ class PartitionFlow:
     def _sendable(self, lane: StreamQueue, parcel: Parcel) -> int:
         """Return how many of a parcel's first rows are saved, have their attachments, and wait for no other stream."""
         outbox, columns = self._outbox, parcel.columns
+        if not lane.stream.secret and parcel is not lane.parcels[0]:  # Such a submission names no earlier one.
+            return 0
         rows = bisect_right(columns.ns, outbox.sendable_n)
         for other in self.lanes.values() if rows else ():
             for earlier in other.parcels if other is not lane else ():
@@ -441,7 +442,7 @@ class PartitionFlow:
                     break
                 if not parcel.sessions.isdisjoint(earlier.sessions):
                     return 0
-        if outbox.attachments and lane.stream.secret:
+        if outbox.attachments:
             for row in compress(range(rows), map(outbox.attachments.__contains__, columns.tickets)):
                 message = PendingMessage._make(column[row] for column in columns)
                 if message.ticket not in outbox.refusals and not outbox.prepare(message, outbox.attachments[message.ticket]):
@@ -483,7 +484,7 @@ class PartitionFlow:
         stream = lane.stream
         parcel.was_first = not lane.sent
         if lane.sent:
-            parcel.after = lane.parcels[lane.sent - 1].columns.ns[-1] if stream.secret else 0
+            parcel.after = lane.parcels[lane.sent - 1].columns.ns[-1]
         else:
             parcel.after = stream.acked.get(self.log, _NOTHING_ACKED)[0]
             lane.tried_at = now

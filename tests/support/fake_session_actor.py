@@ -350,11 +350,11 @@ class FakeSessionActor:
         last_n = max((n for _, sender_id, n in records if sender_id.endswith(stream_id)), default=0)
         if submit.after > last_n and secret not in self.spoiled:
             return wire.Refused(submit.id, self.epoch, Code.OUT_OF_ORDER, "a number is missing", last_n)
-        seqs, notes = [], []
+        seqs, notes, stuck = [], [], set()
         for row, (session, sender, origin, n, _, _, _, body, key, _) in enumerate(submit.batch.rows()):
             name = session, f"{sender}/{stream_id}" if secret else sender + origin, n
             refusal, original = self.refuse(*name), cluster.keys.get((session, key), 0)
-            seq, note = 0, None
+            seq, note, follows = 0, None, secret or n == 1 or (*name[:2], n - 1) in cluster.records(self.partition)
             if refusal is not None and refusal[0] < Code.CONFLICTING_RETRY:
                 return wire.Refused(submit.id, self.epoch, *refusal[:2], last_n)
             if refusal is not None:
@@ -367,7 +367,7 @@ class FakeSessionActor:
                     seq, note = 0, (Code.CONFLICTING_RETRY, "this number has another body", 0)
                 elif seq:
                     note = Code.OK, "", REPEATED_KEY if name in cluster.aliases else 1
-            elif n <= last_n or not secret or secret in self.spoiled:
+            elif (n <= last_n or secret in self.spoiled) if secret else (session in stuck or not follows):
                 note = Code.OUT_OF_ORDER, "use another stream", 0
             elif row in submit.given_up:
                 cluster.skips.add(name)
@@ -386,6 +386,7 @@ class FakeSessionActor:
                 notes.append(wire.RowNote(row, *note))
                 if note[0] in (Code.OUT_OF_ORDER, Code.CONFLICTING_RETRY):
                     self.spoiled.add(secret)
+                    stuck.add(session)
             seqs.append(seq)
         return wire.Acked(submit.id, self.epoch, 3, 1, seqs, notes)
 

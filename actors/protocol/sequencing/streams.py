@@ -17,6 +17,8 @@ The rules are:
   that no late copy of it is stored. One that repeats an idempotency key becomes an ALIAS (``idempotency_keys``).
 - *One response.* A submission is answered when all its records are committed.
 
+A SUBMIT without a secret belongs to no stream (``former_numbers``).
+
 Rows are numbered in bulk. Only the *doubtful* ones are decided singly: those that are unwanted, that go to a closed session, or
 whose keys may have been used.
 """
@@ -36,7 +38,7 @@ from trilogue.actors.protocol.format.headers import drops_headers
 from trilogue.actors.protocol.format.idempotency_keys import KnownKey, digest_of, is_honoured
 from trilogue.actors.protocol.format.records import ALIAS, NO_PROPERTIES, SKIP, Numbered, run_starts
 from trilogue.actors.protocol.format.refusals import Code
-from trilogue.actors.protocol.ids import STREAMS, partition_of, stream_id_of
+from trilogue.actors.protocol.ids import STREAMS, has_random_id, partition_of, stream_id_of
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.sequencing.conditional_writes import (
     CONFLICT_TEXT,
@@ -46,6 +48,7 @@ from trilogue.actors.protocol.sequencing.conditional_writes import (
     elsewhere_text,
     originals_in,
 )
+from trilogue.actors.protocol.sequencing.former_numbers import NO_ROW, new_rows_of, predecessors_of
 from trilogue.actors.protocol.sequencing.record_queue import RECORD_OVERHEAD_BYTES, RecordQueue
 from trilogue.actors.protocol.sequencing.restricted_calls import has_call, is_call, key_to_use, own_key, with_key_use
 from trilogue.actors.protocol.sequencing.sequencer_events import (
@@ -106,6 +109,7 @@ class Streams:
         self._streams: OrderedDict[str, StreamState] = OrderedDict()  # The least recently used comes first.
         self._covers_upto = queue.committed  # The records of all other streams lie in the frames up to this one.
         self._unknown: dict[str, StreamState] = {}  # Those whose last numbers must be looked up.
+        self._former = StreamState("")  # Orders the submissions that may store rows under their former numbers.
         self._is_asking = False
         self._unanswered: set[tuple[Source, int]] = set()
         self._due: deque[tuple[int, Submission]] = deque()  # Each waits for the commit of a position.
@@ -127,7 +131,7 @@ class Streams:
             stream = self._stream(_id_of(message.secret))
             batch = replace(batch, origins=stream.origin)
         else:
-            stream = StreamState("")
+            stream = self._former if any(map(has_random_id, batch.listed(batch.origins))) else StreamState("")
             stream.last_n = 0
         one = Submission(source, message, batch, size_bytes, {**refusals, **invalid} if invalid else refusals)
         one.stream = stream
@@ -176,7 +180,9 @@ class Streams:
 
     def _continue(self, one: Submission) -> list[Effect]:
         if one.recalling:
-            return [*map(RecallEffect, _retries_of(one))]
+            before = [] if one.stream.id else [*predecessors_of(one)]
+            one.recalling += len(before)
+            return [*map(RecallEffect, [*_retries_of(one), *before])]
         self._unanswered.discard((one.asker, one.id))
         return [one.answer()]
 
@@ -247,7 +253,10 @@ class Streams:
             return self.postpone(stream, UNREAD_TEXT)
         originals = originals_in(records)
         for n, body in enumerate(retry.bodies, retry.first_n):
-            row = n + retry.row_shift
+            if not stream.id and n in originals:
+                one.found.add((retry.session, retry.sender_id, n))
+            if (row := n + retry.row_shift) == NO_ROW:
+                continue
             if (original := originals.get(n)) is None:
                 one.notes.append(RowNote(row, Code.OUT_OF_ORDER, _ANOTHER_STREAM, 0))
                 stream.is_spoiled = True
@@ -260,7 +269,12 @@ class Streams:
             elif body is not None:
                 one.skipped.append(row)
         one.recalling -= len(retry.bodies)
-        return [] if one.recalling else self.advance(stream)
+        if one.recalling:
+            return []
+        if not stream.id:
+            stream.is_spoiled = False
+            one.make_new(new_rows_of(one))
+        return self.advance(stream)
 
     def _explain_skipped(self, one: Submission, batch: Batch) -> bool:
         """Refuse the skipped retries again, as far as their reasons still hold. Return False if that must wait."""
@@ -397,10 +411,11 @@ class Streams:
 
     def _decide(self, one: Submission, new: Batch, row: int, state: SessionState) -> tuple[Any, ...] | None:
         """Return the SKIP or the ALIAS of a doubtful row, or None if it is a new message, whose key is then cached."""
-        session, sender = (column if isinstance(column, str) else column[row] for column in (new.sessions, new.senders))
+        columns = new.sessions, new.senders, new.origins
+        session, sender, origin = (column if isinstance(column, str) else column[row] for column in columns)
         body, key, headers = new.bodies[row], new.keys and new.keys[row], new.headers[row] if new.headers else b""
         refusal, key, original = self._judge(one, one.decided + row, state, session, sender, body, key or None, headers)
-        names, now_us = (session, f"{sender}{new.origins}", new.numbers(new.ns)[row]), self._queue.stored_at_us
+        names, now_us = (session, sender + origin, new.numbers(new.ns)[row]), self._queue.stored_at_us
         if refusal is not None or one.decided + row in one.unwanted:
             one.notes += filter(None, [refusal])
             return SKIP, *names, now_us

@@ -1,7 +1,7 @@
 """One SUBMIT, from its checks to its response. Pure. ``streams`` decides its rows."""
 
 from collections.abc import Iterable, Mapping, Sequence
-from itertools import compress, count
+from itertools import compress, count, filterfalse
 from operator import add, lt
 from typing import Any
 
@@ -96,6 +96,7 @@ class Submission:
         "asker",
         "batch",
         "decided",
+        "found",
         "id",
         "notes",
         "recalling",
@@ -111,13 +112,14 @@ class Submission:
         self.asker = asker
         self.id = message.id
         self.after = message.after
-        self.stream: Any = None  # A probe has none.
+        self.stream: Any = None
         self.size_bytes = size_bytes
         self.sessions = batch.sessions
         self.batch: Batch | None = batch
         self.decided = -1  # How many of the first rows are retries or have their records. -1 before the submission's turn.
         self.recalling = 0  # How many retries wait for their originals.
         self.skipped: list[int] = []  # The retries whose numbers were skipped, until their reasons are found again.
+        self.found: set[tuple[str, str, int]] = set()  # The sessions, sender ids and numbers for ``former_numbers``.
         self.seqs: list[int] = []
         self.notes: list[RowNote] = []
         self.unwanted: dict[int, tuple[Code, str] | None] = {}  # The rows to skip if they are new. None is a given-up one.
@@ -133,6 +135,18 @@ class Submission:
             self._places = places = [row for row in range(len(batch)) if row not in left_out]
             self.unwanted = {row: unwanted[place] for row, place in enumerate(places) if place in unwanted}
             self.batch = batch.take(places) if places else None
+
+    def make_new(self, rows: list[int]) -> None:
+        """Take back the outcomes of these rows, and put them behind all others, which must be decided."""
+        assert self.batch is not None
+        order = [*filterfalse({*rows}.__contains__, range(len(self.batch))), *rows]
+        moved = dict(zip(order, count()))
+        self.batch, self.decided = self.batch.take(order), len(order) - len(rows)
+        self.seqs = [self.seqs[row] for row in order[: self.decided]]
+        self.notes = [note._replace(row=moved[note.row]) for note in self.notes if moved[note.row] < self.decided]
+        self.skipped = [moved[row] for row in self.skipped]
+        self.unwanted = {moved[row]: why for row, why in self.unwanted.items()}
+        self._places = order if self._places is None else [self._places[row] for row in order]
 
     def answer(self) -> AnsweredEffect:
         """Return the response, once each row has its outcome."""

@@ -1,5 +1,6 @@
 """Outboxes of earlier formats open with all their contents. The scripts in `fixtures/` wrote them with earlier releases."""
 
+import asyncio
 import contextlib
 import fcntl
 import os
@@ -10,16 +11,23 @@ import subprocess
 import sys
 import tarfile
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
 from fake_session_actor import TOKEN, Cluster, FakeSessionActor, in_loop, until
-from outbox_harness import LIMITS, fresh_id
+from moving import located
+from outbox_harness import LIMITS, OutboxHarness, fresh_id
 from trilogue import wire
 from trilogue.actors.protocol.errors import OutboxDiskFull, OutboxInUse, OutboxUnusable
-from trilogue.client import Client
+from trilogue.actors.protocol.limits import Limits
+from trilogue.client import Client, SyncClient
+from trilogue.client.client import parts_of
 from trilogue.client.outbox.durable import FileOutbox
 from trilogue.client.outbox.sqlite_file import OutboxFile
+from trilogue.client.sync import with_client
+from trilogue.cluster.verify.running_system import verify
+from trilogue.testing import TestSystem
 
 STATES = ["1-closed", "1-crashed", "2-closed", "2-crashed", "3-closed", "3-crashed", "5-closed", "5-crashed"]
 
@@ -84,6 +92,40 @@ async def test_unsent_messages_are_stored_once_and_in_order_even_if_a_copy_sends
     await actor.server.close()
 
 
+@pytest.mark.guarantee("G5")
+@pytest.mark.real_clock
+@pytest.mark.parametrize("order", [("older", "3-closed"), ("3-closed", "older")], ids=["older first", "newer first"])
+def test_an_older_copy_stores_no_message_again(old, order):
+    shutil.copytree(old / "3-closed", old / "older")
+    for name in order:
+        with contextlib.closing(sqlite3.connect(old / name / "outbox.db", autocommit=True)) as database:
+            database.execute("DELETE FROM system")
+            database.execute("DELETE FROM batches WHERE ? AND id = (SELECT max(id) FROM batches)", (name == "older",))
+    sender_id = (old / "3.sender_id").read_text()
+
+    async def send_as_before(client):
+        for n, body in enumerate([b"acked", b"stored, not acked"], 1):
+            await parts_of(client).writes.write("room", "ann", n, body, sender_id.removeprefix("ann/"))
+
+    with TestSystem(partitions=2) as system:
+        with_client(system.client, send_as_before)
+        for name in order:
+            with SyncClient("ann", address=system.address, token=system.token, outbox=old / name / "outbox.db") as client:
+                client.flush()
+        room, kitchen, orders = map(system.client.history, ["room", "Küche", "orders"])
+        assert [one.body for one in room] == [b"acked", b"stored, not acked", b"unsent \x00\xff", b"last"]
+        assert ([one.headers for one in kitchen], [one.body for one in orders]) == ([{"a": "b"}], [b"pay 7"])
+        assert system.client.send("orders", b"pay 7", key="order-7").duplicate
+        assert asyncio.run(verify(located(system), mock.MagicMock()))["problems"] == []
+
+
+@pytest.mark.guarantee("G4")
+def test_messages_with_former_numbers_are_submitted_one_batch_at_a_time(old):
+    outbox = FileOutbox(Limits(turn_runs_max=2), fresh_id, lambda: None, lambda _: None, lambda: None)
+    outbox.restore("a.db", load(old / "3-closed" / "outbox.db"))
+    assert len(OutboxHarness(outbox).submitted()) == 1
+
+
 @pytest.mark.parametrize("state", STATES[6:])
 def test_a_call_keeps_its_large_arguments(old, state):
     outbox = FileOutbox(LIMITS, fresh_id, lambda: None, lambda _: None, lambda: None)
@@ -91,6 +133,7 @@ def test_a_call_keeps_its_large_arguments(old, state):
     [(ticket, attachment)] = outbox.attachments.items()
     assert (attachment.group, b"".join(attachment.parts)) == ("shop", bytes(1 << 20) + b"large")
     assert outbox.flow_of("Order/1").tickets_of("Order/1") == [ticket]
+    assert b"call" not in OutboxHarness(outbox).submitted()[0], "its arguments are not written yet"
 
 
 def test_format_4_is_read_like_format_3(old):

@@ -6,6 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from trilogue.actors.protocol import ids
 from trilogue.actors.protocol.errors import InvalidSender, InvalidSession
 from trilogue.actors.protocol.ids import (
     SLOTS,
@@ -119,3 +120,9 @@ def test_sender_name_is_recovered_from_its_sender_id(name: str) -> None:
 def test_invalid_sender_id_is_refused(sender_id: Any) -> None:
     with pytest.raises(InvalidSender):
         check_sender_id(sender_id)
+
+
+def test_no_id_that_has_a_meaning_passes_for_a_random_one() -> None:
+    meant = [value for name, value in vars(ids).items() if name.endswith("_ID")]
+    meant += "0" * 32, ids.producer_id_of("ann", "p", 0)[4:], ids.stream_id_of("secret"), f"{2**64 - 1:032x}"
+    assert [*filter(ids.has_random_id, [*meant, "5f" * 16, "5g" * 16])] == ["5f" * 16]

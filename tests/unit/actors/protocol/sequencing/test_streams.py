@@ -146,6 +146,41 @@ def test_a_probe_finds_stored_rows_and_stores_nothing(log):
     assert log.submit(2, A) == ([2], [])
 
 
+FORMER = {"secret": "", "origin": "/" + "5f" * 16}
+
+
+@pytest.mark.guarantee("G4", "G5")
+def test_copies_of_an_earlier_outbox_file_store_each_message_once_even_at_the_same_time(log):
+    log.post([1, 1], A, C, **FORMER).post([1, 1, 2, 1, 3], B, A, row(b"a2"), C, row(b"a3"), **FORMER).settle()
+    assert log.outcomes() == [([1, 1], []), ([2, 1, 3, 1, 4], [(1, 0, 1), (3, 0, 1)])]
+    log.take_over()
+    assert log.submit([4, 2], row(b"a4"), row(b"c2", session="t"), **FORMER) == ([5, 2], [])
+    assert log.bodies() == [b"a", b"b", b"a2", b"a3", b"a4"]
+
+
+@pytest.mark.guarantee("G5", "G8")
+def test_a_former_number_is_skipped_or_repeats_a_key_like_any_other(log):
+    log.submit(1, C, **FORMER)
+    rows = row(b"forbidden", session="u"), row(b""), row(b"a", "k"), C, row(b"a", "k"), row(b"b", "k"), row(b"last")
+    options = {"given_up": [1], "refusals": {0: (Code.FORBIDDEN, "no")}, **FORMER}
+    for _ in "first", "retry":
+        seqs, notes = log.submit([1, 1, 2, 1, 3, 4, 5], *rows, **options)
+        assert seqs == [0, 0, 1, 1, 1, 0, 2]
+        assert [note[:2] for note in notes if note[1]] == [(0, Code.FORBIDDEN), (5, Code.CONFLICTING_KEY)]
+    assert log.bodies() == [b"a", b"last"]
+
+
+@pytest.mark.guarantee("G4")
+@pytest.mark.parametrize(("n", "code"), [(3, Code.OUT_OF_ORDER), (1, Code.CONFLICTING_RETRY)], ids=["gap", "conflict"])
+def test_no_row_overtakes_one_of_its_session_that_cannot_keep_its_former_number(log, n, code):
+    log.submit(1, A, **FORMER)
+    assert log.submit([n, 1, 1], row(b"other"), B, C, **FORMER) == ([0, 0, 1], [(0, code, 0), (1, Code.OUT_OF_ORDER, 0)])
+
+
+def test_a_former_number_that_a_batch_has_twice_is_stored_once(log):
+    assert log.submit([1, 1], A, A, **FORMER) == ([1, 0], [(1, Code.OUT_OF_ORDER, 0)])
+
+
 # ---------------------------------------------------------------------- refusals
 
 

@@ -169,7 +169,7 @@ class FileOutbox(Outbox):
         self.system = stored.system
         self.last_n = stored.streams.last_n
         for role, (secret, acked) in stored.streams.roles.items():
-            self.streams[role] = Stream(secret)
+            self.streams[role] = Stream(secret, is_inherited=True)
             self.streams[role].acked = dict(enumerate(acked))
         streams = {stream.secret: stream for stream in self.streams.values()}
         attachments = {row.n: Attachment(row.group, row.parts) for row in stored.attachments}
@@ -184,7 +184,7 @@ class FileOutbox(Outbox):
             start = 0
             for secret, rows in groupby(saved.messages.listed(saved.messages.origins)):
                 stop = start + len([*rows])
-                stream = streams.get(secret) or streams.setdefault(secret, Stream(secret))
+                stream = streams.get(secret) or streams.setdefault(secret, Stream(secret, is_inherited=True))
                 self._unrouted.add(stream, Parcel(columns.part(start, stop)))
                 start = stop
         self.sendable_n = self._saved_n = self.last_n

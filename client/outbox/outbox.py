@@ -476,6 +476,7 @@ class Outbox:
             self._settle_each(flow, stream, parcel, acked)
         else:
             stream.acked[flow.log] = columns.ns[-1], columns.sessions[-1]
+            stream.leads_in.add(flow.log)
             self.heads.note_all(columns.sessions, seqs)
             self._remove(columns.tickets, parcel.size_bytes)
             self.settled(columns.ns)
@@ -494,6 +495,8 @@ class Outbox:
                 self.end_stream(stream)
             elif code not in _WITHOUT_RECORD and stream.secret:
                 stream.acked[flow.log] = message.n, message.session
+                if seq and row not in notes:
+                    stream.leads_in.add(flow.log)
             if code == Code.OUT_OF_ORDER:
                 moved.append(row)
                 continue

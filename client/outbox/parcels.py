@@ -137,10 +137,12 @@ class Stream:
     The stream without a secret stands for the messages of an outbox file of an earlier format, which keep their numbers.
     """
 
-    __slots__ = ("acked", "origin", "secret", "successor")
+    __slots__ = ("acked", "is_inherited", "leads_in", "origin", "secret", "successor")
 
-    def __init__(self, secret: str) -> None:
+    def __init__(self, secret: str, *, is_inherited: bool = False) -> None:
         self.secret = secret
+        self.is_inherited = is_inherited  # True if it comes from an outbox file, so that a log may have unknown numbers of it.
+        self.leads_in: set[int] = set()  # The logs that have stored a new message of it, and so have no higher number.
         self.origin = f"/{stream_id_of(secret)}"
         # For each log, the number and the session of the last message that it has acked with a record.
         self.acked: dict[int, tuple[int, str]] = {}

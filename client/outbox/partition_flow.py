@@ -5,7 +5,9 @@ its log, and for each stream a *lane*, which is a `StreamQueue` of parcels (``pa
 they are due to be submitted, and one with a file when it saves them.
 
 **Order.** A log keeps the order within a stream, because each submission names the number before it. Between streams the flow
-does: a parcel waits while one with lower numbers in another stream has one of its sessions.
+does: a parcel waits while one with lower numbers in another stream has one of its sessions. After a move, or with a copy of an
+outbox file, a log may have the named number without the ones before it. So a stream from a file has only one parcel in flight,
+until the log has stored a new message of it.
 
 **Side streams.** Nearly all messages go in the main stream. Two kinds would wait needlessly there, or make others wait. If
 posts to `sensor-*` fill ten parcels, a `send` to `alerts` overtakes them in the *express* stream. And a call with an
@@ -433,7 +435,7 @@ class PartitionFlow:
     def _sendable(self, lane: StreamQueue, parcel: Parcel) -> int:
         """Return how many of a parcel's first rows are saved, have their attachments, and wait for no other stream."""
         outbox, columns = self._outbox, parcel.columns
-        if not lane.stream.secret and parcel is not lane.parcels[0]:  # Such a submission names no earlier one.
+        if parcel is not lane.parcels[0] and lane.stream.is_inherited and self.log not in lane.stream.leads_in:
             return 0
         rows = bisect_right(columns.ns, outbox.sendable_n)
         for other in self.lanes.values() if rows else ():

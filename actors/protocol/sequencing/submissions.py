@@ -39,7 +39,7 @@ def check_submit(message: wire.Submit) -> None:
     if len(message.secret) > SECRET_CHARACTERS_MAX:
         raise ProtocolError("a stream's secret is too long")
     if not (message.secret or all(map(_is_origin, batch.listed(batch.origins)))):
-        raise ProtocolError("a probe has an invalid origin")
+        raise ProtocolError("a batch without a secret has an invalid origin")
     if len(batch.bodies) > 1:  # A shared name costs work for each row, but takes its bytes only once.
         for name, most in (batch.sessions, SESSION_BYTES_MAX), (batch.senders, SENDER_BYTES_MAX):
             if type(name) is str and len(name) > most:

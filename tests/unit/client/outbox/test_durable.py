@@ -1,6 +1,7 @@
 """The commits of a `FileOutbox`, tested without a real file. No message may be submitted or deleted too early."""
 
 import pytest
+from msgspec.structs import replace
 
 from outbox_harness import LIMITS, Caller, MemoryFile, OutboxHarness, seqs
 from trilogue.actors.protocol.errors import ConflictingRetry, Forbidden, GivenUp, OutboxDiskFull, OutboxUnusable, ProofOfLoss
@@ -203,6 +204,34 @@ def test_after_a_move_a_message_that_was_stored_without_an_ack_is_not_stored_aga
     finish(file, later := OutboxHarness(moved, log=bench.log))
     assert (later.sent[0].after, later.sent[0].batch.bodies) == (0, [b"unacked", b"unsent"])
     assert bench.log.cluster.bodies("red") == [b"unacked", b"unsent"]
+
+
+@pytest.mark.guarantee("G4")
+def test_no_message_overtakes_a_postponed_one_in_a_log_that_has_later_numbers_of_their_stream():
+    """A move that merges partitions leaves such a log, and so does a copy of the file."""
+    file, bench = opened(limits := Limits(turn_runs_max=1))
+    for body, session in (b"first", "red"), (b"stored", "blue"), (b"second", "red"):
+        bench.post(body, session=session)
+        file.commit_all()
+    bench.submitted()
+    bench.log.response_to(replace(bench.sent[1], after=0))
+    later = OutboxHarness(file.open(limits), log=bench.log)
+    later.log.refuse = lambda _, __, n: (Code.UNAVAILABLE, "later", 0) if n == 1 else None
+    later.serve()
+    later.log.refuse = lambda *_: None
+    later.flow.retry(60.0)
+    finish(file, later)
+    assert [later.log.cluster.bodies(name) for name in ("red", "blue")] == [[b"first", b"second"], [b"stored"]]
+
+
+def test_a_stream_of_the_previous_process_is_pipelined_once_it_has_stored_a_new_message():
+    file, bench = opened(limits := Limits(turn_runs_max=1))
+    bench.post(b"1", b"2", b"3")
+    file.commit_all()
+    later = OutboxHarness(file.open(limits))
+    assert later.submitted() == [[b"1"]]
+    later.ack()
+    assert later.submitted() == [[b"2"], [b"3"]]
 
 
 @pytest.mark.guarantee("G5")

@@ -10,6 +10,8 @@ from itertools import accumulate, chain, compress, count, repeat
 from operator import add
 from typing import Any, Final
 
+from msgspec.structs import replace
+
 from trilogue.actors.protocol.format.records import (
     BODIES,
     FIRST_N,
@@ -43,7 +45,7 @@ type Messages = Sequence[Batch | Sequence[Any]]
 
 def blocks_of(batch: Batch) -> list[Batch]:
     if (rows := len(batch.bodies)) == 1:
-        return [batch]
+        return [replace(batch, seqs=batch.numbers(batch.seqs)[0])]
     sizes = map(len, batch.bodies)
     if batch.headers:
         sizes = map(add, sizes, map(len, batch.headers))

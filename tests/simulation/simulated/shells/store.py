@@ -320,7 +320,7 @@ class StoreProcess(Process):
                 frames = ((at, self.frames.by_index[at]) for at in range(upto, 0, -1))
                 with_messages = ((at, frame) for at, frame in frames if not compaction.holds_only_watermarks(frame))
                 return next((at for at, frame in with_messages if (compaction.last_stored(frame) or 0) < before_us), 0)
-            case wire.Pages([(session, after, limit, _)]):
+            case wire.Pages([(session, after, limit, *_)]):
                 runs = index.runs(session, after, limit, 200, self._record)
                 return [runs if isinstance(runs, int) else reader_batch_of(runs) if runs else None]
             case wire.Recalls([wanted]):

@@ -327,7 +327,8 @@ def test_refusals_speak_to_a_person(page, keyed_gateway):
 def test_the_first_page_says_what_it_does_not_know_yet_and_shows_frozen_workers_and_readers(page, gateway, client, order_id):
     def changed(route):
         system = route.fetch().json()
-        groups = [{**one, "is_frozen": True, "warnings": ["shop: a warning"]} for one in system["groups"] or ()]
+        shop = [one for one in system["groups"] or () if one["group"] == "shop"]  # Other tests leave apps without workers.
+        groups = [{**one, "is_frozen": True, "warnings": ["shop: a warning"]} for one in shop]
         route.fulfill(json={**system, "groups": groups, "lacks_failures": True})
 
     client.send(f"log-{order_id}", b"unread")

@@ -59,15 +59,8 @@ from trilogue.client.direct.batches import bodies_of, erase_sent_by
 from trilogue.client.direct.read_positions import UnreadCount
 from trilogue.client.handler_writes import check_write, running_handler
 from trilogue.client.named_readers import NamedSubscription, forget_reader
-from trilogue.client.outbox.bulk_input import (
-    Keys,
-    ManyMessages,
-    Messages,
-    Senders,
-    as_bytes,
-    read_messages,
-    with_headers,
-)
+from trilogue.client.outbox import bulk_input
+from trilogue.client.outbox.bulk_input import Keys, ManyMessages, Messages, Senders
 from trilogue.client.outbox.bulk_posts import Waiter
 from trilogue.client.outbox.deadlines import Deadlines, check_deadline
 from trilogue.client.outbox.failures import AnyFuture, error_in, is_seen, mark_seen
@@ -219,7 +212,7 @@ class Client:
             flow = self._outbox.enqueue(session, body, sender, future, time_ns() // 1000, key, False, packed)
         else:
             with tracer.spans.sending_until(
-                future, session, with_headers(body, headers), self._limits.body_bytes_max
+                future, session, bulk_input.with_headers(body, headers), self._limits.body_bytes_max
             ) as traced:
                 flow = self._outbox.enqueue(session, traced, sender, future, time_ns() // 1000, key)
         if deadline_s is not None:
@@ -249,7 +242,7 @@ class Client:
             flow = self._outbox.enqueue(session, body, sender, future, time_ns() // 1000, key, True, packed)
         else:
             with tracer.spans.sending_until(
-                future, session, with_headers(body, headers), self._limits.body_bytes_max
+                future, session, bulk_input.with_headers(body, headers), self._limits.body_bytes_max
             ) as traced:
                 flow = self._outbox.enqueue(session, traced, sender, future, time_ns() // 1000, key, True)
         if deadline_s is not None:
@@ -289,7 +282,7 @@ class Client:
         self._owner.check_open()
         if deadline_s is not None:
             deadline_s = check_deadline(deadline_s)
-        many = self._outbox.check_names(read_messages(messages, sender, keys, headers, self._limits))
+        many = self._outbox.check_names(bulk_input.read_messages(messages, sender, keys, headers, self._limits))
         future: asyncio.Future[Sequence[Ack]] = self._loop.create_future()
         if tracer.spans is None:
             self._enqueue_many(many, future, deadline_s)
@@ -317,7 +310,7 @@ class Client:
         check_write("write")
         self._owner.check_open()
         session = plain_text(session)
-        content = with_headers(self._outbox.check(session, body, sender), headers)
+        content = bulk_input.with_headers(self._outbox.check(session, body, sender), headers)
         check_size(len(content), self._limits)
         write = partial(parts_of(self).writes.write_once, session, self._outbox.name(sender), check_count("n", n, 1, SEQ_MAX))
         if (spans := tracer.spans) is None:
@@ -658,7 +651,7 @@ class Client:
         """
         check_write("replace")
         self._owner.check_open()
-        body = as_bytes(body)
+        body = bulk_input.as_bytes(body)
         check_size(len(body), self._limits)
         await self._edit(session, seq, body, sender)
 

@@ -22,17 +22,8 @@ from trilogue.actors.protocol.sequencing.mutations import CREATE, Mutation, Muta
 from trilogue.actors.runtime.tasks import for_each
 from trilogue.client.connection.links import Links
 from trilogue.client.connection.queries import START, check_count
-from trilogue.client.direct.read_positions import (
-    BATCH_ROOMS_MAX,
-    COUNTED_MESSAGES_MAX,
-    CountedRoom,
-    UnreadCount,
-    count_unread,
-    counted_rooms,
-    depth_for,
-    preview_of,
-    read_senders,
-)
+from trilogue.client.direct import read_positions
+from trilogue.client.direct.read_positions import BATCH_ROOMS_MAX, COUNTED_MESSAGES_MAX, CountedRoom, UnreadCount, read_senders
 from trilogue.client.parts import ClientParts
 from trilogue.commits.commit import unpack
 
@@ -148,7 +139,7 @@ async def unread_counts_in(parts: ClientParts, scope: RoomScope, session: str | 
     else:
         listed = [session] if check_session(session) in names else []
     positions = {name: max(known.of(name), scope.hidden_upto(name)) for name in listed}
-    return await count_unread(parts.history, scope.member, positions, depth_for(len(names)))
+    return await read_positions.count_unread(parts.history, scope.member, positions, read_positions.depth_for(len(names)))
 
 
 async def rooms(
@@ -179,7 +170,7 @@ async def rooms_in(parts: ClientParts, scope: RoomScope, after: str, limit: int,
     found: list[tuple[int, str, Message | None]] = []
 
     async def read(name: str) -> None:
-        last = await preview_of(parts.history, CountedRoom(name, scope.hidden_upto(name) + 1), heads[name])
+        last = await read_positions.preview_of(parts.history, CountedRoom(name, scope.hidden_upto(name) + 1), heads[name])
         at_us = shown_time_us(last) if last else 0
         if last and last.seq == heads[name]:
             parts.last_times[name] = last.seq, at_us, True
@@ -194,7 +185,7 @@ async def rooms_in(parts: ClientParts, scope: RoomScope, after: str, limit: int,
         await for_each([name for _, name in batch], read, BATCH_ROOMS_MAX)
         found[:] = sorted(found)[:limit]
     positions = {name: max(known.of(name), scope.hidden_upto(name)) for _, name, _ in found}
-    counts, _ = await count_unread(parts.history, scope.member, positions, depth_for(len(names)))
+    counts, _ = await read_positions.count_unread(parts.history, scope.member, positions, read_positions.depth_for(len(names)))
     page = [
         RoomSummary(name, last, known.of(name), *counts[name], known.settings_of(name).muted, hidden, f"{-key}:{name}")
         for key, name, last in found
@@ -277,7 +268,7 @@ async def described(parts: ClientParts, session: str, grants: Mapping[str, int])
     """Return the members from `names_of`. The room's messages are read once, and each count is then a lookup."""
     standings = await standings_of(parts.links, session, grants)
     afters = [max(standings[name][0] >> FLAG_BITS, grant >> LEVEL_BITS) for name, grant in grants.items()]
-    [room] = await counted_rooms(parts.history, [session])
+    [room] = await read_positions.counted_rooms(parts.history, [session])
     await read_senders(parts.history, room, min(room.available_after(min(afters, default=room.head)), COUNTED_MESSAGES_MAX))
     newest_first = room.senders[::-1][: room.available_after(0)]
     counting = [0, *accumulate(sender is not None for sender in newest_first)]

@@ -69,19 +69,7 @@ from trilogue.gateway.console.access import check_may_watch
 from trilogue.gateway.console.routes import ConsoleRoutes
 from trilogue.gateway.disconnects import EARLY_BODY_BYTES_MAX, DisconnectWatch
 from trilogue.gateway.heavy_work import INLINE_S_MAX, HeavyWork
-from trilogue.gateway.responses import (
-    RETRY_SOON,
-    BadRequest,
-    Header,
-    HttpResponse,
-    ProblemType,
-    Receive,
-    Request,
-    Scope,
-    Send,
-    json_response,
-    problem,
-)
+from trilogue.gateway.responses import HttpResponse, Receive, Scope, Send, json_response, problem
 from trilogue.gateway.rooms import membership
 from trilogue.gateway.rooms.lists import ListRoutes
 from trilogue.gateway.rooms.membership import serve_grants
@@ -373,7 +361,7 @@ class Gateway:
         self._counts["requests"] += 1
         try:
             response = await self._dispatch(scope, headers, receive, send)
-        except BadRequest as bad:
+        except responses.BadRequest as bad:
             response = bad.response
         except TrilogueError as error:
             response = _error_response(error)
@@ -400,7 +388,7 @@ class Gateway:
         await self.close()
         await send({"type": "lifespan.shutdown.complete"})
 
-    def _added_headers(self, headers: dict[bytes, bytes]) -> Sequence[Header]:
+    def _added_headers(self, headers: dict[bytes, bytes]) -> Sequence[responses.Header]:
         """Return the headers added to every response, including CORS headers if the request's origin is allowed."""
         now = b"trilogue-time", b"%d" % (wall_us() // 1000)  # It also tells this response from a proxy's or a portal's.
         if not self._origins or not self._origins & {b"*", origin := headers.get(b"origin", b"*")}:
@@ -424,7 +412,7 @@ class Gateway:
         streams.check_not_reserved(name)
         if scope["query_string"].count(b"&") >= responses.QUERY_PARAMETERS_MAX:
             return problem(400, f"a query has {responses.QUERY_PARAMETERS_MAX} parameters at most")
-        request = Request(method, name, scope["query_string"], headers)
+        request = responses.Request(method, name, scope["query_string"], headers)
         if request.query and route in WITHOUT_PARAMETERS:
             responses.query_of(request, ())
         connection, access = DisconnectWatch(receive), Access(rights, self._grants)
@@ -437,7 +425,7 @@ class Gateway:
     async def _admit(
         self,
         route: Route,
-        request: Request,
+        request: responses.Request,
         rights: MemberRights,
         access: Access,
         scope: Scope,
@@ -467,7 +455,7 @@ class Gateway:
             try:
                 decoding_s = responses.decoding_s(body, encoding)
                 body = await self._work.run(admitted, decoding_s, responses.decoded, body, encoding, bytes_max)
-            except BadRequest:
+            except responses.BadRequest:
                 self._admission.received(ticket, rights, bytes_max)  # Charge the maximum size for an undecodable body.
                 raise
             self._admission.received(ticket, rights, len(body))
@@ -676,7 +664,7 @@ class Gateway:
         with (
             self._live_reader(call, self._limits.sse_ms / 1000) as reader,
             self._live.reading(call.request.name, page.state, reader) as followed,
-            contextlib.suppress(TrilogueError, BadRequest),
+            contextlib.suppress(TrilogueError, responses.BadRequest),
         ):
             while (page.state.properties.life, page.state.properties.content_type) == (first.life, first.content_type):
                 events = streams.with_restore(await self._data_event(call, followed, page, query.view), query.restore)
@@ -745,7 +733,7 @@ class Gateway:
             await presence.serve(call, reader)
         await call.send({"type": "http.response.body", "body": b""})
 
-    async def _begin_events(self, call: AdmittedRequest, own: Sequence[Header] = streams.EVENTS_HEADERS) -> None:
+    async def _begin_events(self, call: AdmittedRequest, own: Sequence[responses.Header] = streams.EVENTS_HEADERS) -> None:
         headers = [*own, *self._added_headers(call.request.headers)]
         await call.send({"type": "http.response.start", "status": 200, "headers": headers})
 
@@ -755,7 +743,7 @@ class Gateway:
         with self._live_reader(call, self._limits.sse_ms / 1000) as reader:
             await self._begin_events(call)
             error = await hub.serve(call, reader)
-        refusal = error and (error.response if isinstance(error, BadRequest) else _error_response(error))
+        refusal = error and (error.response if isinstance(error, responses.BadRequest) else _error_response(error))
         await call.send({"type": "http.response.body", "body": problem_event(refusal) if refusal else b""})
 
 
@@ -776,14 +764,14 @@ async def _read_body(headers: dict[bytes, bytes], receive: Receive, declared: in
     while is_more:
         event = await receive()
         if event["type"] != "http.request":
-            raise BadRequest(400, "the request has ended before its body was complete")
+            raise responses.BadRequest(400, "the request has ended before its body was complete")
         body += event.get("body", b"")
         if len(body) > bytes_max:
             raise responses.too_large(bytes_max)
         is_more = event.get("more_body", False)
     if not body and b"upgrade" in headers and (declared or b"transfer-encoding" in headers):
         advice = 'omit that header, or run uvicorn with http="h11"'
-        raise BadRequest(400, f"the server has dropped the body because of Upgrade: {advice}")
+        raise responses.BadRequest(400, f"the server has dropped the body because of Upgrade: {advice}")
     return bytes(body)
 
 
@@ -793,15 +781,15 @@ def _error_response(error: TrilogueError) -> HttpResponse:
     if isinstance(error, MessageTooLarge):
         return problem(413, str(error))
     if isinstance(error, InvalidArguments):
-        return problem(400, str(error), kind=ProblemType.INVALID_ARGUMENTS)
+        return problem(400, str(error), kind=responses.ProblemType.INVALID_ARGUMENTS)
     if isinstance(error, SessionClosed):
-        return problem(400, str(error), kind=ProblemType.SESSION_CLOSED)
+        return problem(400, str(error), kind=responses.ProblemType.SESSION_CLOSED)
     if isinstance(error, UsageError):
         return problem(400, str(error))
     if isinstance(error, VersionMismatch):
         logger.warning("a request is refused: %s", error)
         detail = "a part of the system is too old for this request: finish its upgrade first"
-        return problem(501, detail, kind=ProblemType.UPGRADE_NEEDED)
+        return problem(501, detail, kind=responses.ProblemType.UPGRADE_NEEDED)
     logger.warning("a request has failed: %s", error)  # The error may contain internal addresses, so it is only logged.
     cause = full_disk_in(str(error)) or "the system does not answer"
-    return problem(503, f"{cause}. A message may be stored: send it again, with the same number", RETRY_SOON)
+    return problem(503, f"{cause}. A message may be stored: send it again, with the same number", responses.RETRY_SOON)

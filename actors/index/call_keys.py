@@ -14,18 +14,8 @@ from typing import Any, Final, NamedTuple
 
 from trilogue.actors.index.partition import SEQ_END, PartitionIndex, ReadRecord
 from trilogue.actors.protocol.errors import Corrupt, Unavailable
-from trilogue.actors.protocol.format.handler_sessions import (
-    CLASS_NAMES,
-    COMMITS,
-    archive_identity_in,
-    class_names_in,
-    class_of,
-    has_timers,
-    is_call_body,
-    may_be_actor,
-    plain_name,
-    results_in_commit,
-)
+from trilogue.actors.protocol.format import handler_sessions
+from trilogue.actors.protocol.format.handler_sessions import COMMITS, archive_identity_in, plain_name
 from trilogue.actors.protocol.format.idempotency_keys import KnownKey, late_calls_in
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.name_filter import ABOVE_ALL_NAMES
@@ -41,7 +31,7 @@ class _StoredBody(NamedTuple):
 
     @property
     def cursor(self) -> int:
-        cursor, *_ = results_in_commit(self.body)
+        cursor, *_ = handler_sessions.results_in_commit(self.body)
         return cursor
 
 
@@ -122,12 +112,12 @@ class CallKeys:
 
     def is_actor(self, session: str) -> bool:
         """Return whether the session is, or will be, an actor's."""
-        if not may_be_actor(session):
+        if not handler_sessions.may_be_actor(session):
             return False
-        if class_of(session) in self._classes:
+        if handler_sessions.class_of(session) in self._classes:
             return True
         # A call may wait for the first deploy of its class.
-        return is_call_body(_AvailableMessages(self._index, self._read, session).newest.body)
+        return handler_sessions.is_call_body(_AvailableMessages(self._index, self._read, session).newest.body)
 
     @property
     def has_classes(self) -> bool:
@@ -136,14 +126,14 @@ class CallKeys:
 
     def newest_commit(self, session: str) -> bytes:
         """Return the body of an actor's newest commit. It is empty if there is none, or if the session is no actor's."""
-        commits = self._commits(session) if may_be_actor(session) else None
+        commits = self._commits(session) if handler_sessions.may_be_actor(session) else None
         return commits.newest.body if commits else b""
 
     def _commits(self, session: str) -> _AvailableMessages | None:
         """Return the actor's commits. Handlers of other groups may read its session too."""
-        if (group := self._groups.get(class_of(session))) is not None:
+        if (group := self._groups.get(handler_sessions.class_of(session))) is not None:
             return self._internal(f"{COMMITS}{group}/{plain_name(session)}")
-        if class_of(session) not in self._classes:
+        if handler_sessions.class_of(session) not in self._classes:
             return None
         # The list does not name the class's group. Only an actor stores results.
         found = [one for prefix in self._group_prefixes if (one := self._internal(prefix + plain_name(session)))]
@@ -160,8 +150,8 @@ class CallKeys:
 
     @cached_property
     def _classes(self) -> frozenset[str]:
-        lists = self._internal(CLASS_NAMES)
-        return class_names_in(lists.newest.body) if lists else frozenset()
+        lists = self._internal(handler_sessions.CLASS_NAMES)
+        return handler_sessions.class_names_in(lists.newest.body) if lists else frozenset()
 
     @cached_property
     def _groups(self) -> dict[str, str]:
@@ -206,4 +196,4 @@ def _trimmed_cursor(commits: _AvailableMessages) -> int:
     if commits.seqs.start == 1:
         return 0
     oldest = commits[0]
-    return oldest.cursor if has_timers(oldest.body) else oldest.cursor - 1
+    return oldest.cursor if handler_sessions.has_timers(oldest.body) else oldest.cursor - 1

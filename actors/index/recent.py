@@ -18,29 +18,10 @@ from zlib_ng.zlib_ng import crc32
 from trilogue.actors.index.entries import ENTRY, ENTRY_BYTES, NO_HEADERS, EditEntry, FoldEntry, first_word
 from trilogue.actors.index.recent_sessions import HELD_ENTRY_BYTES, NUMBERED_BYTES, SESSION_BYTES, RecentSessions
 from trilogue.actors.protocol.errors import ProtocolError
+from trilogue.actors.protocol.format import records as record_format
 from trilogue.actors.protocol.format.compacted_frame import payload_of_records, records_at
 from trilogue.actors.protocol.format.folds import FoldedNumbers, last_index_of
-from trilogue.actors.protocol.format.records import (
-    KEYED,
-    RUN,
-    ClockJumps,
-    Expiry,
-    Fold,
-    Inherited,
-    LowWatermark,
-    Omitted,
-    Properties,
-    Revised,
-    Run,
-    Sealed,
-    TrimmedRun,
-    Unnumbered,
-    items_in,
-    keys_of,
-    run_starts,
-    size_of,
-    unpack_record,
-)
+from trilogue.actors.protocol.format.records import Unnumbered, items_in, keys_of
 from trilogue.actors.protocol.format.watermarks import NO_WATERMARKS, Rules, Watermarks
 from trilogue.actors.protocol.ids import OUTBOX_ID_HEX_DIGITS, is_streamed
 from trilogue.actors.protocol.invariants import violated
@@ -77,7 +58,7 @@ class _Block(msgspec.Struct, array_like=True, tag=BATCH, gc=False):
     headers: list[Raw] | None = None
 
 
-class _WholeRun(msgspec.Struct, array_like=True, tag=RUN, gc=False):
+class _WholeRun(msgspec.Struct, array_like=True, tag=record_format.RUN, gc=False):
     """A run that is a record of its own and has all its bodies."""
 
     session: str
@@ -89,7 +70,7 @@ class _WholeRun(msgspec.Struct, array_like=True, tag=RUN, gc=False):
     bodies: Annotated[list[bytes], Meta(min_length=1)]
 
 
-class _KeyedRun(_WholeRun, tag=KEYED):
+class _KeyedRun(_WholeRun, tag=record_format.KEYED):
     keys: list[str | None]
 
 
@@ -137,7 +118,7 @@ class Recent:
         self.sessions = RecentSessions(limits.index_searched_items_min)
         self.streams: dict[str, int] = {}  # id -> its highest n
         self.trims: dict[str, int] = {}  # session -> the seq below which its messages are trimmed
-        self.properties: dict[str, Properties] = {}
+        self.properties: dict[str, record_format.Properties] = {}
         self.edits: dict[str, list[EditEntry]] = {}  # Each list is sorted.
         self.folds: dict[str, list[FoldEntry]] = {}
         self.whole_from = 0  # The numbers of records that folding has removed are known only once this frame is indexed.
@@ -259,7 +240,7 @@ class Recent:
         shares: Iterable[int] = map(add, contents, repeat((size - sum(contents)) // rows))
         firsts: tuple[Any, ...] = sessions, positions, ns, seqs, times_us
         messages: Iterable[int] = repeat(1)
-        if len(starts := run_starts(batch)) < rows:
+        if len(starts := record_format.run_starts(batch)) < rows:
             firsts = tuple([map(column.__getitem__, starts) for column in firsts])
             ends, sums = [*starts[1:], rows], [0, *accumulate(shares)].__getitem__
             messages, shares = map(sub, ends, starts), map(sub, map(sums, ends), map(sums, starts))
@@ -276,18 +257,18 @@ class Recent:
         trimmed: TrimmedBefore,
     ) -> Iterable[_IndexedRun]:
         """Like `_take_block`, for a record without all its messages, or for one of the `rows` runs of a thinned block."""
-        record = unpack_record(item)
+        record = record_format.unpack_record(item)
         if isinstance(record, Unnumbered):
             self._other_bytes += self._take_unnumbered(record, where, trimmed)
             return ()
         session, time_us, share_bytes = record.session, record.stored_at_us, 0
         keys: Iterable[tuple[int, str | None]] = ()
-        if isinstance(record, Run):
+        if isinstance(record, record_format.Run):
             n, seq, messages, keys = record.first_n, record.first_seq, len(record.bodies), enumerate(keys_of(item))
-            share_bytes = where[1] if rows == 1 else 1 + size_of(record)
+            share_bytes = where[1] if rows == 1 else 1 + record_format.size_of(record)
             for erased in (at for at, body in enumerate(record.bodies, seq) if type(body) is not bytes):
                 self._other_bytes += self._take_edit(session, EditEntry(erased, 1, -erased, self.upto + 1))
-        elif isinstance(record, TrimmedRun):
+        elif isinstance(record, record_format.TrimmedRun):
             n, seq, messages, keys = record.first_n, record.first_seq, record.messages, [one[:2] for one in record.keyed]  # type: ignore[misc]
         else:
             n, seq, messages = record.n, last_seq_before(session) + 1, 0
@@ -324,7 +305,7 @@ class Recent:
         self.trims[session] = max(before, self.trims.get(session, 0))
         return TRIM_BYTES + 2 * len(session) if is_new else 0
 
-    def _take_fold(self, fold: Fold, where: tuple[int, int, int]) -> int:
+    def _take_fold(self, fold: record_format.Fold, where: tuple[int, int, int]) -> int:
         senders = FoldedNumbers.of(fold).senders
         for sender_id, _, last_n in senders:
             if is_streamed(sender_id):
@@ -351,7 +332,7 @@ class Recent:
         """Index a record without an `n`, such as a trim. `where` is (offset, size, CRC). Return the memory added, in bytes."""
         frame_index = self.upto + 1
         self.last_stored_at_us = max(record.stored_at_us, self.last_stored_at_us)
-        if isinstance(record, Revised):
+        if isinstance(record, record_format.Revised):
             self.properties[record.session] = record.properties
             # A session's deletion appears in the log as a TRIM record followed by its properties in the same frame.
             if self._last_trim == (frame_index, record.session, record.properties.after + 1):
@@ -361,22 +342,22 @@ class Recent:
             self.changes.append(TrimOrEdit(frame_index, record.session, record.seq, 0))
             entry = EditEntry(record.seq, int(record.body is None), record.revision, frame_index, *where)
             return self._take_edit(record.session, entry)
-        if isinstance(record, Fold):
+        if isinstance(record, record_format.Fold):
             return self._take_fold(record, where)
-        if isinstance(record, Omitted):
+        if isinstance(record, record_format.Omitted):
             self.whole_from = max(self.whole_from, record.known_upto, frame_index)
             self.omitting = range(self.omitting.start or frame_index, frame_index + 1)
             return 0
-        if isinstance(record, Inherited | Sealed):
+        if isinstance(record, record_format.Inherited | record_format.Sealed):
             return 0
-        if isinstance(record, ClockJumps):
+        if isinstance(record, record_format.ClockJumps):
             self.jumps = record.jumps
             return 0
-        if isinstance(record, LowWatermark):
+        if isinstance(record, record_format.LowWatermark):
             self.watermarks = self.watermarks._replace(floor=max(self.watermarks.floor, record.upto))
             self._note_watermarks(frame_index)
             return 0
-        if isinstance(record, Expiry):
+        if isinstance(record, record_format.Expiry):
             self.watermarks = self.watermarks.raised(record.rules)
             self.newest_expiry = frame_index, record.rules
             self._note_watermarks(frame_index)

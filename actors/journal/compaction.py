@@ -20,30 +20,14 @@ from collections.abc import Callable, Iterator
 from itertools import groupby
 from typing import Final
 
-from trilogue.actors.journal.control_records import (
-    FLAG_FILL,
-    FLAG_HEAD,
-    SEGMENT_FORMAT,
-    ControlRecord,
-    FillRecord,
-    Gap,
-    HeadRecord,
-    Position,
-    decode_control,
-    encode_control,
-)
+from trilogue.actors.journal import control_records
+from trilogue.actors.journal.control_records import FLAG_FILL, FLAG_HEAD, ControlRecord, FillRecord, Gap, HeadRecord, Position
 from trilogue.actors.journal.medium import Identity, Medium, SegmentDraft, SegmentReader
 from trilogue.actors.journal.summary import intact_headers, record_at, records_in, summary_path
 from trilogue.actors.protocol.errors import Corrupt, ProtocolError
 from trilogue.actors.protocol.format.compacted_frame import FLAG_COMPACTED, encode_at_location, header_of, is_compacted
 from trilogue.actors.protocol.format.folds import Link, Span
-from trilogue.actors.protocol.format.frames import (
-    ALIGNMENT,
-    ANY_FRAME_BYTES,
-    HEADER_BYTES,
-    Header,
-    decode_header,
-)
+from trilogue.actors.protocol.format.frames import ALIGNMENT, ANY_FRAME_BYTES, HEADER_BYTES, Header, decode_header
 from trilogue.actors.protocol.invariants import require
 
 STEP_BYTES: Final = 256 * 1024
@@ -145,7 +129,7 @@ class Compaction:
         draft = self._draft = self._medium.draft(self.number)
         own, following = self._head_of(self.number), self._head_of(self.number + 1)
         # If the segment's HEAD record is lost, a placeholder is enough, because later segments repeat what it held.
-        head = own or HeadRecord(SEGMENT_FORMAT, self._identity.store, 1, 0, 0)
+        head = own or HeadRecord(control_records.SEGMENT_FORMAT, self._identity.store, 1, 0, 0)
         should_end = head.end if head.original_bytes else following.previous_bytes if following is not None else 0
         first = self._encoded(head, 0)  # Reserves space for the final HEAD record, which has the same size.
         self._write(first)
@@ -192,7 +176,7 @@ class Compaction:
         """Return a segment's HEAD record, or None if it is unreadable or belongs to another store."""
         with contextlib.suppress(Corrupt, ProtocolError):
             found = record_at(SegmentReader(self._medium, number), self._identity.log_id, 0)
-            record = decode_control(found.header, found.payload, segment=number, offset=0) if found else None
+            record = control_records.decode_control(found.header, found.payload, segment=number, offset=0) if found else None
             if isinstance(record, HeadRecord) and record.store == self._identity.store:
                 return record
         return None
@@ -239,7 +223,7 @@ class Compaction:
             self._copy_frame(Position(self.number, offset, len(data)), data, is_fill=False)
             return
         payload = data[HEADER_BYTES : HEADER_BYTES + header.payload_bytes]
-        record = decode_control(header, payload, segment=self.number, offset=offset)
+        record = control_records.decode_control(header, payload, segment=self.number, offset=offset)
         if isinstance(record, FillRecord):
             place = Position(self.number, offset + HEADER_BYTES, len(record.frame))
             self._copy_frame(place, bytes(record.frame), is_fill=True)
@@ -306,7 +290,7 @@ class Compaction:
         self._at += len(data)
 
     def _encoded(self, record: ControlRecord, offset: int) -> bytes:
-        return encode_control(record, log_id=self._identity.log_id, segment=self.number, offset=offset)
+        return control_records.encode_control(record, log_id=self._identity.log_id, segment=self.number, offset=offset)
 
     def _read_back(self, new: SegmentReader, end: int) -> Iterator[None]:
         """Read the new segment back. Raises `Corrupt` unless it contains exactly the frames that were copied."""

@@ -72,17 +72,9 @@ from trilogue.actors.journal.medium import ZEROS, Identity, Medium, SegmentReade
 from trilogue.actors.journal.replay_batches import ReplayBatch
 from trilogue.actors.journal.summary import FILL, ITEM_KIND, MAGIC_BYTES, FoundRecord, Summary, intact_headers, load_summary
 from trilogue.actors.protocol.errors import Corrupt, DirectoryUnusable, NewerFormat, ProtocolError
+from trilogue.actors.protocol.format import frames
 from trilogue.actors.protocol.format.compacted_frame import FLAG_COMPACTED, header_of, inner_of, payload_of_records
-from trilogue.actors.protocol.format.frames import (
-    ALIGNMENT,
-    ANY_FRAME_BYTES,
-    HEADER_BYTES,
-    SPAN_VERSION,
-    Header,
-    check_payload,
-    decode_header,
-    payload_of,
-)
+from trilogue.actors.protocol.format.frames import ANY_FRAME_BYTES, HEADER_BYTES, Header, check_payload, decode_header
 from trilogue.actors.protocol.storage.partition_state import Fence, PartitionState
 
 _VERSION_AT = len(MAGIC_BYTES)  # the offset of `Header.version`
@@ -114,7 +106,7 @@ class _UnreadableRecord(Exception):
     @property
     def behind(self) -> int:
         """The first offset at which the next record can start."""
-        return self.offset + (self.header.frame_bytes if self.header is not None else ALIGNMENT)
+        return self.offset + (self.header.frame_bytes if self.header is not None else frames.ALIGNMENT)
 
 
 @dataclass(frozen=True, slots=True)
@@ -409,15 +401,15 @@ class Scanner:
         """Replay an intact record, unless it is misplaced in the journal."""
         position = Position(number, offset, header.frame_bytes)
         if header.flags == 0:
-            self._take_frame(offset, header, position, payload_of(data, header))
+            self._take_frame(offset, header, position, frames.payload_of(data, header))
             return
         try:
             if header.flags == FLAG_COMPACTED:
                 check_record_location(header, segment=number, offset=offset)
-                payload = payload_of(data, header)
+                payload = frames.payload_of(data, header)
                 self._take_frame(offset, inner_of(header, payload), position, payload[HEADER_BYTES:])
                 return
-            record = decode_control(header, payload_of(data, header), segment=number, offset=offset)
+            record = decode_control(header, frames.payload_of(data, header), segment=number, offset=offset)
         except ProtocolError as error:
             raise _UnreadableRecord(offset, str(error), header) from None
         match record:
@@ -559,6 +551,6 @@ def _whole(file: SegmentReader, offset: int, header: Header) -> bool:
 
 def _is_newer(head: memoryview) -> bool:
     """Return True if this is an intact header of a newer format version."""
-    if len(head) < HEADER_BYTES or head[:_VERSION_AT] != MAGIC_BYTES or head[_VERSION_AT] <= SPAN_VERSION:
+    if len(head) < HEADER_BYTES or head[:_VERSION_AT] != MAGIC_BYTES or head[_VERSION_AT] <= frames.SPAN_VERSION:
         return False
     return crc32(head[: HEADER_BYTES - 4]) == int.from_bytes(head[HEADER_BYTES - 4 :], "little")

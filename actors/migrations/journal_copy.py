@@ -7,17 +7,8 @@ from pathlib import Path
 from typing import Final
 
 from trilogue.actors.config import NOBODY, Credentials
-from trilogue.actors.journal.control_records import (
-    Entry,
-    FenceRecord,
-    FillRecord,
-    FrameFilled,
-    FrameFound,
-    Gap,
-    IncarnationRaised,
-    JoinRecord,
-    control_bytes,
-)
+from trilogue.actors.journal import control_records
+from trilogue.actors.journal.control_records import FenceRecord, FillRecord, Gap, JoinRecord
 from trilogue.actors.journal.journal import Copied, Journal
 from trilogue.actors.journal.medium import Identity, Medium
 from trilogue.actors.journal.scan import Scanner
@@ -56,7 +47,7 @@ class _Fingerprint:
         self._hash.update(records)
         self.frames += 1
 
-    def add_record(self, record: JoinRecord | IncarnationRaised) -> None:
+    def add_record(self, record: JoinRecord | control_records.IncarnationRaised) -> None:
         self._hash.update(repr(record).encode())
 
     def digest(self) -> bytes:
@@ -78,17 +69,17 @@ class JournalCopy:
         self._batch: list[Copied] = []
         self._batch_bytes = 0
 
-    def add(self, entry: bytes | FenceRecord | JoinRecord | FillRecord | IncarnationRaised | Gap) -> None:
+    def add(self, entry: bytes | FenceRecord | JoinRecord | FillRecord | control_records.IncarnationRaised | Gap) -> None:
         """Append one entry to the new journal. A `bytes` entry is an intact frame, which may be compacted."""
         if isinstance(entry, bytes | FillRecord):
             frame = entry if isinstance(entry, bytes) else entry.frame
             self._written.add_frame(header_of(frame, ANY_FRAME_BYTES), payload_of_records(frame), is_fill=frame is not entry)
-        elif isinstance(entry, JoinRecord | IncarnationRaised):
+        elif isinstance(entry, JoinRecord | control_records.IncarnationRaised):
             self._written.add_record(entry)
         if isinstance(entry, FenceRecord | JoinRecord):
             self._fences[entry.partition] = entry.fence if isinstance(entry, JoinRecord) else entry
         self._batch.append(entry)
-        self._batch_bytes += len(entry) if isinstance(entry, bytes) else control_bytes(entry)
+        self._batch_bytes += len(entry) if isinstance(entry, bytes) else control_records.control_bytes(entry)
         if self._batch_bytes >= BATCH_BYTES:
             self._flush()
 
@@ -103,11 +94,11 @@ class JournalCopy:
         self._flush()
         found = _Fingerprint()
 
-        def replay(entry: Entry) -> None:
-            if isinstance(entry, FrameFound | FrameFilled):
-                found.add_frame(entry.header, entry.payload, is_fill=isinstance(entry, FrameFilled))
+        def replay(entry: control_records.Entry) -> None:
+            if isinstance(entry, control_records.FrameFound | control_records.FrameFilled):
+                found.add_frame(entry.header, entry.payload, is_fill=isinstance(entry, control_records.FrameFilled))
                 progress("verifying", found.frames / max(1, self._written.frames))
-            elif isinstance(entry, JoinRecord | IncarnationRaised):
+            elif isinstance(entry, JoinRecord | control_records.IncarnationRaised):
                 found.add_record(entry)
 
         scanner = Scanner(self._medium, self._identity, replay)

@@ -21,24 +21,7 @@ from typing import Final
 
 import msgpack
 
-from trilogue.actors.journal.control_records import (
-    FLAG_HEAD,
-    SEGMENT_FORMAT,
-    ChainBroken,
-    ControlRecord,
-    Entry,
-    FenceRecord,
-    FillRecord,
-    FrameFilled,
-    FrameFound,
-    FrameUnreadable,
-    Gap,
-    HeadRecord,
-    IncarnationRaised,
-    JoinRecord,
-    Position,
-    check_record_location,
-)
+from trilogue.actors.journal import control_records
 from trilogue.actors.journal.media.files import IDENTITY, FilesMedium, segment_path, segments_in
 from trilogue.actors.journal.medium import Identity, SegmentReader
 from trilogue.actors.journal.scan import Scanner, _Segment
@@ -142,17 +125,17 @@ def _install(directory: Path) -> None:
     sync_path(directory)
 
 
-def _decode_old_head(header: Header, payload: memoryview, number: int) -> HeadRecord:
+def _decode_old_head(header: Header, payload: memoryview, number: int) -> control_records.HeadRecord:
     """Decode an old HEAD record: [format, store, incarnation, previous bytes, fences], plus two end offsets in format 2."""
-    check_record_location(header, segment=number, offset=0)
+    control_records.check_record_location(header, segment=number, offset=0)
     items = None
     with contextlib.suppress(ValueError, msgpack.exceptions.UnpackException):
-        items = msgpack.unpackb(payload) if header.flags == FLAG_HEAD else None
+        items = msgpack.unpackb(payload) if header.flags == control_records.FLAG_HEAD else None
     match items:
         case [1 | 2, str(), int(), int(), int()] | [2, str(), int(), int(), int(), bytes(), bytes()]:
             _, store, incarnation, previous_bytes, fences, *packed_ends = items
             ends = (int.from_bytes(end, "little") for end in packed_ends)
-            return HeadRecord(SEGMENT_FORMAT, store, incarnation, previous_bytes, fences, *ends)
+            return control_records.HeadRecord(control_records.SEGMENT_FORMAT, store, incarnation, previous_bytes, fences, *ends)
     raise ProtocolError("the first record of a segment has an unknown shape")
 
 
@@ -176,7 +159,7 @@ class _OldScanner(Scanner):
         self._raise_to(incarnation)
         return replace(self.identity, incarnation=incarnation)
 
-    def _decode_head(self, header: Header, payload: memoryview, number: int) -> ControlRecord:
+    def _decode_head(self, header: Header, payload: memoryview, number: int) -> control_records.ControlRecord:
         return _decode_old_head(header, payload, number)
 
     def _walk(self, segment: _Segment, end: int, *, last: bool) -> tuple[int, str]:
@@ -191,21 +174,21 @@ class _OldScanner(Scanner):
     def _raise_to(self, incarnation: int) -> None:
         if incarnation > self._copied_incarnation:
             self._copied_incarnation = incarnation
-            self._copy.add(IncarnationRaised(incarnation))
+            self._copy.add(control_records.IncarnationRaised(incarnation))
 
-    def _copy_entry(self, entry: Entry) -> None:
+    def _copy_entry(self, entry: control_records.Entry) -> None:
         match entry:
-            case FrameFound():
+            case control_records.FrameFound():
                 self._copy.add(self._frame_at(entry.position))
-            case FrameFilled():
-                self._copy.add(FillRecord(entry.header.partition, self._frame_at(entry.position)))
-            case FenceRecord() | JoinRecord():
+            case control_records.FrameFilled():
+                self._copy.add(control_records.FillRecord(entry.header.partition, self._frame_at(entry.position)))
+            case control_records.FenceRecord() | control_records.JoinRecord():
                 self._copy.add(entry)
-            case IncarnationRaised():
+            case control_records.IncarnationRaised():
                 self._raise_to(entry.incarnation)
-            case FrameUnreadable() | ChainBroken():
-                self._copy.add(Gap())
+            case control_records.FrameUnreadable() | control_records.ChainBroken():
+                self._copy.add(control_records.Gap())
 
-    def _frame_at(self, position: Position) -> bytes:
+    def _frame_at(self, position: control_records.Position) -> bytes:
         assert self._file is not None
         return bytes(self._file.view(position.offset, position.size))

@@ -25,36 +25,18 @@ from operator import itemgetter
 from typing import Any, Final
 from zlib import crc32
 
-from trilogue.actors.journal.control_records import (
-    FLAG_FILL,
-    FenceRecord,
-    FillRecord,
-    Gap,
-    IncarnationRaised,
-    JoinRecord,
-    decode_control,
-)
+from trilogue.actors.journal import control_records
+from trilogue.actors.journal.control_records import FenceRecord, FillRecord, Gap, IncarnationRaised, JoinRecord
+from trilogue.actors.journal.media import redis_server
 from trilogue.actors.journal.media.redis import ID_CHARACTERS, RedisMedium, store_key
 from trilogue.actors.journal.media.redis_address import WITNESS, parse_redis_url
-from trilogue.actors.journal.media.redis_server import (
-    CheckedRedisServer,
-    RedisConnection,
-    RedisConnectionLost,
-    RedisErrorReply,
-    Word,
-)
+from trilogue.actors.journal.media.redis_server import CheckedRedisServer
 from trilogue.actors.journal.medium import Identity
 from trilogue.actors.migrations.journal_copy import JUMP_BITS, JournalCopy, Progress, StoreLocation
 from trilogue.actors.protocol.errors import ProtocolError, ServerUnusable
+from trilogue.actors.protocol.format import frames
 from trilogue.actors.protocol.format.compacted_frame import FLAG_COMPACTED, header_of
-from trilogue.actors.protocol.format.frames import (
-    ANY_FRAME_BYTES,
-    HEADER_BYTES,
-    decode_frame,
-    padded,
-    payload_bytes_in,
-    payload_of,
-)
+from trilogue.actors.protocol.format.frames import HEADER_BYTES, padded, payload_bytes_in
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 
 PAGE_BYTES: Final = 128 * 1024
@@ -86,12 +68,12 @@ class _Connections:
         self.key = store_key(store.cluster, store.name)
         self.server = self._reach(self.key)
         self._by_node = {self.server.link.place: self.server.link}
-        self._by_slot_tag: dict[str, RedisConnection] = {}
+        self._by_slot_tag: dict[str, redis_server.RedisConnection] = {}
 
     def _reach(self, key: str) -> CheckedRedisServer:
         return CheckedRedisServer.reach(self._place, self._store.credentials, key.encode(), DEFAULT_LIMITS.redis_timeout_ms)
 
-    def _link(self, key: str) -> RedisConnection:
+    def _link(self, key: str) -> redis_server.RedisConnection:
         if not self.server.nodes:
             return self.server.link
         tag = key.partition("}")[0]
@@ -102,12 +84,12 @@ class _Connections:
                 link.close()
         return self._by_slot_tag[tag]
 
-    def request(self, key: str, *command: Word) -> Any:
+    def request(self, key: str, *command: redis_server.Word) -> Any:
         try:
             response = self._link(key).ask(*command)
-        except RedisConnectionLost as lost:
+        except redis_server.RedisConnectionLost as lost:
             raise ServerUnusable(str(lost)) from None
-        if isinstance(response, RedisErrorReply):
+        if isinstance(response, redis_server.RedisErrorReply):
             advice = "give the user the rights that docs/operate/redis.md lists" if response.code == "NOPERM" else "try again"
             raise ServerUnusable(f"{self._place.shown} refuses {command[0]!s} ({response.text}): {advice}")
         return response
@@ -173,22 +155,22 @@ class _OldLog:
             yield incarnation, entry
 
     def _decode(self, stored: bytes) -> _Entry:
-        header = decode_frame(stored, ANY_FRAME_BYTES)
+        header = frames.decode_frame(stored, frames.ANY_FRAME_BYTES)
         if header.log_id != self._log_id:
             raise ProtocolError(f"a record of log {header.log_id}")
-        payload = payload_of(stored, header)
-        if header.flags == FLAG_COMPACTED and payload[_FLAGS_AT] == FLAG_FILL:
+        payload = frames.payload_of(stored, header)
+        if header.flags == FLAG_COMPACTED and payload[_FLAGS_AT] == control_records.FLAG_FILL:
             # This is a compacted FILL record. Its payload is the original FILL header, followed by the backfilled frame.
             entry: _Entry = FillRecord(self._partition, bytes(payload[HEADER_BYTES:]))
         elif header.flags in (0, FLAG_COMPACTED):
             entry = stored
         else:
-            record = decode_control(header, payload, segment=self._partition, offset=self.offset)
+            record = control_records.decode_control(header, payload, segment=self._partition, offset=self.offset)
             if not isinstance(record, FenceRecord | JoinRecord | FillRecord | IncarnationRaised):
                 raise ProtocolError("a control record that does not belong in a partition's log")
             entry = record
         if isinstance(entry, bytes | FillRecord):
-            header_of(entry if isinstance(entry, bytes) else entry.frame, ANY_FRAME_BYTES)
+            header_of(entry if isinstance(entry, bytes) else entry.frame, frames.ANY_FRAME_BYTES)
         return entry
 
 

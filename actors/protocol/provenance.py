@@ -16,19 +16,10 @@ from collections.abc import Sequence
 from itertools import zip_longest
 from typing import Any, Final
 
+from trilogue.actors.protocol import ids
 from trilogue.actors.protocol.format.body_forms import BodyForm
 from trilogue.actors.protocol.format.headers import CLIENT_HEADER, has_import_mark, unpack_headers
 from trilogue.actors.protocol.format.records import EDIT_FORMS, RUN
-from trilogue.actors.protocol.ids import (
-    IMPORTED_ID,
-    IMPORTED_IDS,
-    IMPORTED_POSTED_ID,
-    IMPORTED_TEXT_ID,
-    IMPORTED_WRITTEN_ID,
-    OUTBOX_ID_HEX_DIGITS,
-    has_epochs,
-    is_imported_id,
-)
 from trilogue.actors.protocol.messages import Message
 from trilogue.actors.protocol.sequencing.conditional_writes import SHARED_ID
 
@@ -38,11 +29,11 @@ SAFE_INTEGER_MAX: Final = 2**53 - 1
 WRITE_DELAY_US_MAX: Final = 86_400_000_000
 """An import keeps the sender id of `Client.write`, and such a message may lack its mark (``headers``). `write`
 has no outbox, so a message that took longer than this was imported too."""
-_IDS_OF_IMPORTS: Final = *IMPORTED_IDS, SHARED_ID
+_IDS_OF_IMPORTS: Final = *ids.IMPORTED_IDS, SHARED_ID
 _IMPORTED_FORMS: Final = {
-    IMPORTED_TEXT_ID: BodyForm.TEXT,
-    IMPORTED_WRITTEN_ID: BodyForm.WRITTEN,
-    IMPORTED_POSTED_ID: BodyForm.POSTED,
+    ids.IMPORTED_TEXT_ID: BodyForm.TEXT,
+    ids.IMPORTED_WRITTEN_ID: BodyForm.WRITTEN,
+    ids.IMPORTED_POSTED_ID: BodyForm.POSTED,
 }
 _SPACE: Final = " \t\r\n"
 _JSON_START: Final = re.compile(r'[ \t\r\n]*(?:[-0-9"\[{]|true|false|null)')
@@ -63,9 +54,9 @@ def form_of(kind: int, sender_id: str = EDITED) -> BodyForm:
     """
     if kind != RUN or sender_id == EDITED:
         return EDIT_FORMS.get(kind, BodyForm.UNKNOWN)
-    if is_imported_id(sender_id):
-        return _IMPORTED_FORMS.get(sender_id[-OUTBOX_ID_HEX_DIGITS:], BodyForm.UNKNOWN)
-    return BodyForm.POSTED if has_epochs(sender_id) else BodyForm.WRITTEN
+    if ids.is_imported_id(sender_id):
+        return _IMPORTED_FORMS.get(sender_id[-ids.OUTBOX_ID_HEX_DIGITS :], BodyForm.UNKNOWN)
+    return BodyForm.POSTED if ids.has_epochs(sender_id) else BodyForm.WRITTEN
 
 
 def form_of_message(message: Message) -> BodyForm:
@@ -79,14 +70,14 @@ def imported_id_of(form: BodyForm, body: bytes, packed_headers: bytes = b"") -> 
     """
     text = body.decode(errors="replace") if form else ""
     if (values := values_of(text, BodyForm.UNKNOWN)) is None:
-        return IMPORTED_ID
+        return ids.IMPORTED_ID
     if form == BodyForm.TEXT or (
         form == BodyForm.WRITTEN and not (are_structures(values) or _are_other_json(text, values, form))
     ):
-        return IMPORTED_TEXT_ID
+        return ids.IMPORTED_TEXT_ID
     if packed_headers and CLIENT_HEADER in unpack_headers(packed_headers):
-        return IMPORTED_WRITTEN_ID if form == BodyForm.WRITTEN else IMPORTED_ID
-    return IMPORTED_POSTED_ID if form == BodyForm.POSTED and len(values) > 1 else IMPORTED_ID
+        return ids.IMPORTED_WRITTEN_ID if form == BodyForm.WRITTEN else ids.IMPORTED_ID
+    return ids.IMPORTED_POSTED_ID if form == BodyForm.POSTED and len(values) > 1 else ids.IMPORTED_ID
 
 
 def values_of(text: str, form: BodyForm) -> list[Any] | None:
@@ -135,7 +126,7 @@ def original_time_us(sender_id: str, sent_at_us: int, stored_at_us: int, packed_
     if sender_id.endswith(SHARED_ID):
         is_imported = has_import_mark(packed_headers) or stored_at_us - sent_at_us > WRITE_DELAY_US_MAX
     else:
-        is_imported = is_imported_id(sender_id)
+        is_imported = ids.is_imported_id(sender_id)
     return min(sent_at_us, stored_at_us) if is_imported else stored_at_us
 
 

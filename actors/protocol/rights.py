@@ -21,27 +21,12 @@ from typing import Any, Final
 from msgspec import structs
 
 from trilogue import wire
+from trilogue.actors.protocol import ids
 from trilogue.actors.protocol.errors import ProtocolError
-from trilogue.actors.protocol.format.handler_sessions import (
-    COMMITS,
-    RESULTS,
-    STATES,
-    commits_name_for,
-    described_by,
-    plain_name,
-    values_of,
-    values_of_class,
-)
+from trilogue.actors.protocol.format import handler_sessions
+from trilogue.actors.protocol.format.handler_sessions import COMMITS, described_by, plain_name, values_of, values_of_class
 from trilogue.actors.protocol.format.stored_kinds import ReadBy, stored_kind_of
-from trilogue.actors.protocol.ids import (
-    HIDDEN,
-    RESERVED,
-    SESSION_BYTES_MAX,
-    has_random_id,
-    is_handler_id,
-    is_imported_id,
-    sender_of,
-)
+from trilogue.actors.protocol.ids import RESERVED, SESSION_BYTES_MAX
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, MIB, TIME_END_US, Limits
 from trilogue.actors.protocol.name_filter import matcher
 from trilogue.actors.protocol.plain_numbers import make_fields_plain
@@ -92,7 +77,7 @@ class Rights:
                 return next(filter(None, map(self.run_refusal, runs)), "")
             case wire.Right.MUTATE, wire.Relay(item):
                 mutation = mutation_of(item, DEFAULT_LIMITS)
-                return self.relay_refusal(mutation, sender_of(mutation.sender_id))
+                return self.relay_refusal(mutation, ids.sender_of(mutation.sender_id))
             case wire.Right.READ_SOME, _:
                 return "" if self.read else self._may_not("read", "--read")
             case wire.Right.READ_ALL, _:
@@ -108,13 +93,13 @@ class Rights:
         session, sender_id, *_ = run
         has_times = len(run) > WRITTEN_TIMES and type(run[WRITTEN_TIMES]) is list
         check_times(run[WRITTEN_TIMES] if has_times else ())
-        if is_handler_id(sender_id):
+        if ids.is_handler_id(sender_id):
             return f"the token of {self.name} may not send as a handler: {NEEDS_ALL}"
-        if is_imported_id(sender_id):  # An actor drops the sends of an imported call.
+        if ids.is_imported_id(sender_id):  # An actor drops the sends of an imported call.
             return f"the token of {self.name} may not send as an import: {NEEDS_ALL}"
-        if has_random_id(sender_id):  # The cached numbers of writes do not cover these (``sequencing.former_numbers``).
+        if ids.has_random_id(sender_id):  # The cached numbers of writes do not cover these (``sequencing.former_numbers``).
             return f"the token of {self.name} may not write under the id of an outbox: {NEEDS_ALL}"
-        return self.write_refusal(session, sender_of(sender_id))
+        return self.write_refusal(session, ids.sender_of(sender_id))
 
     def write_refusal(self, session: str, sender: str) -> str:
         """Return why the principal may not write to `session` as `sender`, or "" if it may."""
@@ -138,7 +123,7 @@ class Rights:
         matches = matcher(patterns)
 
         def is_allowed(session: str) -> object:
-            if not session.startswith(HIDDEN):
+            if not session.startswith(ids.HIDDEN):
                 return matches(session)
             kind = stored_kind_of(session)
             if kind is not None and kind.readers is ReadBy.MEMBER:
@@ -157,11 +142,13 @@ class Rights:
 
     def _may_read(self, session: str, readers: ReadBy) -> bool:
         """Return whether the principal may read an internal session."""
-        if readers is ReadBy.NAMED or not session.startswith((STATES, COMMITS, RESULTS)):
+        if readers is ReadBy.NAMED or not session.startswith((handler_sessions.STATES, COMMITS, handler_sessions.RESULTS)):
             return self.names(session)
         if readers is ReadBy.CALLER:
             return _covers_value((*self.read, *self.write), session)
-        has_commits = self.names(session) or (session.startswith(STATES) and self.names(commits_name_for(session)))
+        has_commits = self.names(session) or (
+            session.startswith(handler_sessions.STATES) and self.names(handler_sessions.commits_name_for(session))
+        )
         return (has_commits or readers is ReadBy.ACTOR) and _covers_actor((*self.read,), described_by(session))
 
     def _sender_refusal(self, sender: str) -> str:
@@ -186,7 +173,7 @@ def _covers_actor(patterns: tuple[str, ...], actor: str) -> bool:
     """Return whether the patterns match the session with this `plain_name`. A digest is matched only by `*` and its name."""
     if actor.startswith(RESERVED):
         return any(one == "*" or (not {*"*?["} & {*one} and plain_name(one) == actor != one) for one in patterns)
-    return not actor.startswith(HIDDEN) and bool(matcher(patterns)(actor))
+    return not actor.startswith(ids.HIDDEN) and bool(matcher(patterns)(actor))
 
 
 def _covers_value(patterns: tuple[str, ...], session: str) -> bool:

@@ -34,6 +34,7 @@ from trilogue.actors.protocol.errors import ProtocolError, Unavailable
 from trilogue.actors.protocol.format.refusals import Code
 from trilogue.actors.protocol.invariants import require
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
+from trilogue.actors.protocol.register import votes
 from trilogue.actors.protocol.register.proposal import (
     AcceptorFailedEvent,
     Event,
@@ -53,22 +54,7 @@ from trilogue.actors.protocol.register.proposal import (
     VersionConflict,
     VoteEvent,
 )
-from trilogue.actors.protocol.register.votes import (
-    NO_BALLOT,
-    VOTER_SET_KEY,
-    Ballots,
-    KnownVoterSets,
-    Vote,
-    VoterSet,
-    ballot_from,
-    check_key,
-    decode_voter_set,
-    encode_voter_set,
-    following,
-    founders_of,
-    vote_from_prepare,
-    voter_set_from,
-)
+from trilogue.actors.protocol.register.votes import Ballots, KnownVoterSets, Vote, VoterSet, check_key, voter_set_from
 from trilogue.actors.protocol.timing.backoff import register_after_s
 from trilogue.actors.runtime.process import spawn
 
@@ -133,7 +119,7 @@ class RegisterClient:
 
     def add_founders(self, stores: Iterable[str]) -> None:
         """Count added stores among the founders, so that one emptied store does not look like a new system (*founders*)."""
-        self._founders = founders_of([*dict.fromkeys([*self._founders, *stores])])
+        self._founders = votes.founders_of([*dict.fromkeys([*self._founders, *stores])])
 
     def learn(self, voter_set: VoterSet) -> None:
         """Cache a decided voter set that another process has reported. This saves a request to the stores."""
@@ -263,9 +249,9 @@ class RegisterClient:
         number, ballot = ask.voter_set.number, ask.ballot
         if isinstance(ask, SendPrepareEffect):
             answer = await self._request(connection, wire.Prepare(number, ask.key, *ballot))
-            return vote_from_prepare(answer, self._limits.register_data_bytes_max)
+            return votes.vote_from_prepare(answer, self._limits.register_data_bytes_max)
         ok, promised = await self._request(connection, wire.Accept(number, ask.key, *ballot, ask.value))
-        return Vote(ok, ballot_from(*promised), NO_BALLOT, None)
+        return Vote(ok, votes.ballot_from(*promised), votes.NO_BALLOT, None)
 
     async def _request[Value](self, connection: Connection, request: wire.Request[Value]) -> Value:
         return await connection.request(request, timeout_ms=self._limits.register_round_ms)
@@ -338,7 +324,7 @@ class RegisterClient:
             founding = {name: acceptors[name] for name in founders if name in acceptors}
             if len(founding) < len(founders):
                 raise Unavailable("a store of the initial voter set does not respond")
-            voter_set = following(VoterSet(0, {}), founding)
+            voter_set = votes.following(VoterSet(0, {}), founding)
             for stores in (founders[:1], founders[1:]):
                 if len(await self.tell(voter_set, stores)) < len(stores):
                     raise Unavailable("a store has not accepted the initial voter set")
@@ -356,12 +342,12 @@ class RegisterClient:
         newest = self._voter_sets.newest
         if newest is not None and (newest != present or wanted == present.acceptors):
             return newest
-        change = RegisterCompareAndSet(0, encode_voter_set(following(present, wanted)))
-        outcome = await self._operate(VOTER_SET_KEY, change, pinned=present.number)
-        chosen = following(present, wanted)
+        change = RegisterCompareAndSet(0, votes.encode_voter_set(votes.following(present, wanted)))
+        outcome = await self._operate(votes.VOTER_SET_KEY, change, pinned=present.number)
+        chosen = votes.following(present, wanted)
         if isinstance(outcome, VersionConflict):
             assert outcome.data is not None
-            chosen = decode_voter_set(outcome.data)
+            chosen = votes.decode_voter_set(outcome.data)
         await self._announce(present, chosen)
         self._voter_sets.learn(chosen)
         await self._move_keys(keys)

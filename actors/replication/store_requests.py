@@ -30,28 +30,9 @@ from trilogue.actors.protocol.format.records import GONE, KIND, TrimmedRun
 from trilogue.actors.protocol.format.refusals import Code
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.register.proposal import ValueWritten
+from trilogue.actors.protocol.replication import takeover, writer_events
 from trilogue.actors.protocol.replication.partition_record import decode_record, encode_record, record_key
 from trilogue.actors.protocol.replication.partition_writer import Inspect, InspectedEvent, PartitionWriter
-from trilogue.actors.protocol.replication.takeover import (
-    FenceRefusedEvent,
-    Fetch,
-    FramesFetchedEvent,
-    HeartbeatReportEvent,
-    QueryHeartbeatEffect,
-    ReadRecord,
-    RecordReadEvent,
-)
-from trilogue.actors.protocol.replication.writer_events import (
-    Backfill,
-    BackfillDoneEvent,
-    FencedEvent,
-    FramesRefusedEvent,
-    JoinedEvent,
-    RecordWriteResultEvent,
-    SendFenceEffect,
-    SendJoinEffect,
-    WriteRecordEffect,
-)
 from trilogue.actors.replication.register_client import RegisterClient
 from trilogue.actors.replication.store_links import StoreLinks
 from trilogue.actors.runtime.process import spawn
@@ -102,11 +83,11 @@ class StoreRequests:
 
     def run(self, effect: Any) -> None:
         match effect:
-            case ReadRecord():
+            case takeover.ReadRecord():
                 work = self._read_record()
-            case WriteRecordEffect():
+            case writer_events.WriteRecordEffect():
                 work = self._compare_and_set(effect)
-            case Backfill():
+            case writer_events.Backfill():
                 work = self._backfill(effect)
             case _:
                 work = self._ask_store(effect)
@@ -125,16 +106,16 @@ class StoreRequests:
         if (found := await self._register_response(lambda: self._register.read(key))) is not None:
             self._owner.reached("record")
             record = decode_record(found.data) if found.data is not None else None
-            self._notify(RecordReadEvent(found.version, record))
+            self._notify(takeover.RecordReadEvent(found.version, record))
 
-    async def _compare_and_set(self, wanted: WriteRecordEffect) -> None:
+    async def _compare_and_set(self, wanted: writer_events.WriteRecordEffect) -> None:
         key = record_key(self._order.partition)
         data = encode_record(wanted.record)
         outcome = await self._register_response(lambda: self._register.compare_and_set(key, wanted.version, data))
         if outcome is not None:
             self._owner.reached("claimed")
             other = "" if isinstance(outcome, ValueWritten) else "another writer has changed the partition record"
-            self._notify(RecordWriteResultEvent(outcome.version, other))
+            self._notify(writer_events.RecordWriteResultEvent(outcome.version, other))
 
     async def _register_response[Answer](self, ask: Callable[[], Awaitable[Answer]]) -> Answer | None:
         """Retry `ask` until it gets a response. Return None if this attempt is no longer active."""
@@ -155,19 +136,19 @@ class StoreRequests:
                 event = await self._send_request(effect, key, connection)
         except Refused as refusal:
             event = (
-                FenceRefusedEvent(key, refusal.text)
+                takeover.FenceRefusedEvent(key, refusal.text)
                 if self._attempt.log is None
-                else FramesRefusedEvent(key, self._attempt.epoch, refusal.code, refusal.text)
+                else writer_events.FramesRefusedEvent(key, self._attempt.epoch, refusal.code, refusal.text)
             )
             if refusal.code != Code.DEPOSED and connection is not None:
                 await asyncio.sleep(self._limits.store_again_ms / 1000)
                 connection.close(f"it was refused: {refusal.text}")
                 event = None
         except (TrilogueError, TypeError) as error:
-            if connection is not None and not isinstance(effect, Fetch):
+            if connection is not None and not isinstance(effect, takeover.Fetch):
                 connection.close(f"a request failed: {error}")
-        if event is None and isinstance(effect, Fetch):
-            event = FramesFetchedEvent([])
+        if event is None and isinstance(effect, takeover.Fetch):
+            event = takeover.FramesFetchedEvent([])
         if event is not None:
             self._notify(event)
 
@@ -176,20 +157,20 @@ class StoreRequests:
         match effect:
             case Inspect():
                 return InspectedEvent(key, await connection.request(wire.Inspect(partition)))
-            case QueryHeartbeatEffect():
-                return HeartbeatReportEvent(key, *await connection.request(wire.Heard(partition)))
-            case Fetch(_, first, last):
-                return FramesFetchedEvent(await connection.request(wire.Frames(first, last).at(partition)))
-            case SendFenceEffect(_, epoch):
+            case takeover.QueryHeartbeatEffect():
+                return takeover.HeartbeatReportEvent(key, *await connection.request(wire.Heard(partition)))
+            case takeover.Fetch(_, first, last):
+                return takeover.FramesFetchedEvent(await connection.request(wire.Frames(first, last).at(partition)))
+            case writer_events.SendFenceEffect(_, epoch):
                 answer = await connection.request(wire.Fence(partition, epoch, self._order.writer, self._order.address))
-                return FencedEvent(key, answer)
-            case SendJoinEffect(_, number, first, prev_crc, intervals):
+                return writer_events.FencedEvent(key, answer)
+            case writer_events.SendJoinEffect(_, number, first, prev_crc, intervals):
                 where = (partition, self._attempt.epoch, self._order.writer, self._order.address)
                 answer = await connection.request(wire.Join(*where, number, first, prev_crc, intervals))
-                return JoinedEvent(key, number, answer)
+                return writer_events.JoinedEvent(key, number, answer)
         raise AssertionError(f"unknown effect: {effect}")
 
-    async def _backfill(self, order: Backfill) -> None:
+    async def _backfill(self, order: writer_events.Backfill) -> None:
         """Copy the store's missing frames from `first` on, until none is missing or a connection is lost."""
         base = order.last + 1
         try:
@@ -198,7 +179,7 @@ class StoreRequests:
             logger.warning("partition %d: frames cannot be copied to %s: %s", self._order.partition, order.store, error)
         if base > order.first:
             await asyncio.sleep(self._limits.store_again_ms / 1000)
-        self._notify(BackfillDoneEvent(order.number, order.store, base))
+        self._notify(writer_events.BackfillDoneEvent(order.number, order.store, base))
 
     async def refill(self, store: str, first: int, sources: Iterable[str]) -> int:
         """Copy the store's missing frames from `first` on, and return the index from which its log is complete.

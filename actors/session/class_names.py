@@ -11,13 +11,8 @@ from collections.abc import Callable, Iterable
 from trilogue import wire
 from trilogue.actors.net.connection import Connection, Refused
 from trilogue.actors.protocol.errors import ProtocolError, Unavailable
-from trilogue.actors.protocol.format.handler_sessions import (
-    CHECKPOINTS,
-    CLASS_NAMES,
-    class_names_in,
-    is_handled,
-    name_in_partition,
-)
+from trilogue.actors.protocol.format import handler_sessions
+from trilogue.actors.protocol.format.handler_sessions import CHECKPOINTS, class_names_in, is_handled
 from trilogue.actors.protocol.ids import HIDDEN
 from trilogue.actors.runtime.process import spawn
 from trilogue.actors.session.open_partition import OpenPartition
@@ -26,7 +21,7 @@ from trilogue.actors.session.open_partition import OpenPartition
 class ClassNames:
     def __init__(self, partition: OpenPartition) -> None:
         self._partition = partition
-        self._session = name_in_partition(CLASS_NAMES, partition.number, partition.partitions)
+        self._session = handler_sessions.name_in_partition(handler_sessions.CLASS_NAMES, partition.number, partition.partitions)
         self._number = -1  # The seq of the list that `_names` holds.
         self._names: frozenset[str] = frozenset()
         self._waiting: dict[Connection, list[Callable[[], None]]] = {}  # Bounded by `Connection.owes`.

@@ -44,11 +44,7 @@ from trilogue.actors.protocol.format.marks import Mark
 from trilogue.actors.protocol.format.records import EXPIRY, FLOOR, KIND, SESSION, TRIM, Inherited
 from trilogue.actors.protocol.format.refusals import Code
 from trilogue.actors.protocol.layout import generation_of, partition_number
-from trilogue.actors.protocol.sequencing.sequencer_events import (
-    Effect,
-    RecordCommittedEffect,
-    RevisionChangedEffect,
-)
+from trilogue.actors.protocol.sequencing.sequencer_events import Effect, RecordCommittedEffect, RevisionChangedEffect
 from trilogue.actors.replication.replicated_log import ReplicatedLog
 from trilogue.actors.runtime.process import spawn
 from trilogue.actors.session.open_partition import OpenPartition

@@ -26,18 +26,9 @@ from trilogue.actors.protocol.format.records import ERASED, Run
 from trilogue.actors.protocol.format.refusals import Code
 from trilogue.actors.protocol.ids import IMPORTED_ID, check_sender_id, check_session, sender_id_of, sender_of
 from trilogue.actors.protocol.invariants import require
+from trilogue.actors.protocol.sequencing import mutations
 from trilogue.actors.protocol.sequencing.copies import Copy, copies_of
-from trilogue.actors.protocol.sequencing.mutations import (
-    DELETE,
-    LOOK,
-    REPLACE,
-    Mutation,
-    MutationOutcome,
-    MutationResult,
-    compare_headers,
-    mutation_of,
-    resolve_duplicate,
-)
+from trilogue.actors.protocol.sequencing.mutations import DELETE, Mutation, MutationOutcome, MutationResult, resolve_duplicate
 from trilogue.actors.protocol.sequencing.placements import IMPORT_SENDER, PlacedMessage, Placement, has_larger, placement_of
 from trilogue.actors.protocol.sequencing.restricted_calls import is_call, name_refusal, only_calls_text
 from trilogue.actors.protocol.sequencing.sequencer_events import Effect, MutationDecidedEffect
@@ -63,15 +54,15 @@ class MutationRequests:
 
     def relay(self, connection: Connection, request: wire.Relay) -> None:
         """Serve RELAY. Raises `ProtocolError` if the mutation's names are invalid."""
-        mutation = mutation_of(request.mutation, self._partition.limits)
+        mutation = mutations.mutation_of(request.mutation, self._partition.limits)
         try:
             check_session(mutation.session)
-            if mutation.action != LOOK:
+            if mutation.action != mutations.LOOK:
                 check_sender_id(mutation.sender_id)
         except UsageError as error:
             raise ProtocolError(str(error)) from None
         asker = _Asker(connection, request.id)
-        if connection.principal is None or mutation.action == LOOK:
+        if connection.principal is None or mutation.action == mutations.LOOK:
             self._relay(asker, mutation)
         else:
             self._classes.when_known(connection, [mutation.session], partial(self._relay_restricted, asker, mutation))
@@ -89,7 +80,7 @@ class MutationRequests:
     def _relay(self, asker: _Asker, mutation: Mutation) -> None:
         if not self._admit(asker, mutation.session, adds_content=mutation.adds_content):
             return
-        if mutation.action == REPLACE:
+        if mutation.action == mutations.REPLACE:
             spawn(self._replace(asker, mutation), "an edit")
         elif mutation.action == DELETE and asker.connection.principal is not None:
             spawn(self._delete_restricted(asker, mutation), "a deletion")
@@ -154,7 +145,7 @@ class MutationRequests:
         return True
 
     def _submit(self, asker: _Asker, mutation: Mutation) -> None:
-        if mutation.action == LOOK or not self._is_closed_to(asker):
+        if mutation.action == mutations.LOOK or not self._is_closed_to(asker):
             self._run(self._partition.sequencer.mutate(asker, mutation, self._partition.time.now_us()))
 
     def _run(self, effects: list[Effect]) -> None:
@@ -211,7 +202,7 @@ class MutationRequests:
             try:
                 async with asker.connection.turn():
                     stored = await self._partition.headers(mutation.session, answer.seq, len(mutation.bodies))
-                answer = compare_headers(mutation, answer, stored)
+                answer = mutations.compare_headers(mutation, answer, stored)
             except Unavailable, Refused:
                 answer = MutationResult(MutationOutcome.UNAVAILABLE)
         self._respond(asker, mutation, answer)

@@ -45,15 +45,9 @@ from trilogue.actors.protocol.ids import check_session
 from trilogue.actors.protocol.layout import Layout, partition_number
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.replication.disk_space import BACKLOG_WINDOWS
+from trilogue.actors.protocol.sequencing import sequencer_events
 from trilogue.actors.protocol.sequencing.message_cache import LEASE_WAIT_S, Tails
 from trilogue.actors.protocol.sequencing.sequencer import Sequencer
-from trilogue.actors.protocol.sequencing.sequencer_events import (
-    Effect,
-    Event,
-    HeadsRequestedEvent,
-    LogRecordEvent,
-    LookupResultEvent,
-)
 from trilogue.actors.protocol.timing.log_clock import ClockReading, LogClock, Times
 from trilogue.actors.protocol.timing.slow_syncs import PACE_S_MIN
 from trilogue.actors.replication.replicated_log import ReplicatedLog
@@ -257,7 +251,7 @@ class OpenPartition:
         log: ReplicatedLog,
         server: Server,
         end: LogEnd,
-        run_effects: Callable[[Iterable[Effect]], None],
+        run_effects: Callable[[Iterable[sequencer_events.Effect]], None],
         movers: Mapping[Connection, str],
     ) -> None:
         self.number = partition_number(log.partition)
@@ -327,14 +321,14 @@ class OpenPartition:
 
     # ------------------------------------------------------------------ writing
 
-    def handle(self, event: Event) -> None:
+    def handle(self, event: sequencer_events.Event) -> None:
         self.run_effects(self.sequencer.handle(event))
 
     async def append(self, record: Unnumbered) -> None:
         """Append the record to the log, and wait until it is committed."""
         await self.outlast_lease()
         committed: asyncio.Future[None] = self._loop.create_future()
-        self.handle(LogRecordEvent(committed, record))
+        self.handle(sequencer_events.LogRecordEvent(committed, record))
         self.cutter.schedule_cut()
         await committed
 
@@ -348,10 +342,10 @@ class OpenPartition:
 
     def _log_jumps(self, record: ClockJumps) -> None:
         """Append a clock-jump record without waiting for its commit. All later submissions are ordered after it."""
-        self.handle(LogRecordEvent(self._loop.create_future(), record))
+        self.handle(sequencer_events.LogRecordEvent(self._loop.create_future(), record))
         self.cutter.schedule_cut()
 
-    def _looked_up(self, event: LookupResultEvent) -> None:
+    def _looked_up(self, event: sequencer_events.LookupResultEvent) -> None:
         """Process the submissions that waited for this lookup, and send them immediately if possible."""
         self.handle(event)
         self.cutter.cut_soon()
@@ -388,7 +382,7 @@ class OpenPartition:
             except UsageError as error:
                 done.set_exception(error)
 
-        self.handle(HeadsRequestedEvent(loaded, sessions))
+        self.handle(sequencer_events.HeadsRequestedEvent(loaded, sessions))
         return done
 
     async def heads(self, sessions: list[str]) -> list[int]:

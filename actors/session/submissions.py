@@ -26,26 +26,10 @@ from trilogue.actors.protocol.format.records import Numbered, Run
 from trilogue.actors.protocol.format.refusals import Code
 from trilogue.actors.protocol.ids import sender_of
 from trilogue.actors.protocol.rights import Rights, check_times
+from trilogue.actors.protocol.sequencing import restricted_calls, sequencer_events
 from trilogue.actors.protocol.sequencing.conditional_writes import PendingWrite, check_write_ids
-from trilogue.actors.protocol.sequencing.restricted_calls import (
-    has_call,
-    is_call,
-    name_refusal,
-    only_calls_text,
-    with_marks,
-)
-from trilogue.actors.protocol.sequencing.sequencer_events import (
-    WRITTEN_KEYS,
-    AckedEffect,
-    AnsweredEffect,
-    Effect,
-    PostponedEffect,
-    RecalledEvent,
-    RefusedEffect,
-    Retry,
-    check_runs,
-    extras_of,
-)
+from trilogue.actors.protocol.sequencing.restricted_calls import has_call, name_refusal, only_calls_text, with_marks
+from trilogue.actors.protocol.sequencing.sequencer_events import WRITTEN_KEYS, extras_of
 from trilogue.actors.protocol.sequencing.submissions import Refusals, check_submit
 from trilogue.actors.replication.replicated_log import ReplicatedLog
 from trilogue.actors.runtime.process import spawn
@@ -95,7 +79,7 @@ class Submissions:
         partition = self._partition
         if text := partition.closed_to(connection) or partition.log.space.refusal:  # It was sent before the client got WAITING.
             code = Code.FULL if partition.log.space.refusal else Code.UNAVAILABLE
-            self.postponed(PostponedEffect(connection, message.id, code, text))
+            self.postponed(sequencer_events.PostponedEffect(connection, message.id, code, text))
             return
         sequencer = partition.sequencer
         partition.counts.lookups += len(message.batch)
@@ -108,7 +92,7 @@ class Submissions:
 
     def write(self, connection: Connection, request: wire.Write) -> None:
         runs = request.runs
-        check_runs(runs, self._partition.limits)
+        sequencer_events.check_runs(runs, self._partition.limits)
         check_write_ids(runs)
         write = PendingWrite(connection, request.id, runs)
         if connection.principal is None:
@@ -145,22 +129,22 @@ class Submissions:
 
     # ------------------------------------------------------------------ from the sequencer
 
-    def answered(self, effect: AnsweredEffect) -> None:
+    def answered(self, effect: sequencer_events.AnsweredEffect) -> None:
         log = self._partition.log
         if effect.notes:
             self._partition.counts.refusals.update(Code(note.code).name for note in effect.notes if note.code)
         acked = wire.Acked(effect.id, log.epoch, log.copies, log.machines, effect.seqs, effect.notes, log.pacer.pace_us)
         cast(Connection, effect.source).send(acked)
 
-    def postponed(self, effect: PostponedEffect) -> None:
+    def postponed(self, effect: sequencer_events.PostponedEffect) -> None:
         self._partition.counts.refusals[Code(effect.code).name] += 1
         refused = wire.Refused(effect.id, self._partition.log.epoch, effect.code, effect.text, effect.last_n)
         cast(Connection, effect.source).send(refused)
 
-    def add_to_write(self, effect: AckedEffect | RefusedEffect) -> None:
+    def add_to_write(self, effect: sequencer_events.AckedEffect | sequencer_events.RefusedEffect) -> None:
         """Add acks or refusals to the response to a WRITE, and send that once it is complete."""
         write, log = cast(PendingWrite, effect.source), self._partition.log
-        if isinstance(effect, RefusedEffect):
+        if isinstance(effect, sequencer_events.RefusedEffect):
             self._partition.counts.refusals.update(Code(one.code).name for one in effect.refusals)
         if write.take(effect):
             write.asker.reply(write.request, [log.epoch, log.copies, log.machines, write.outcomes])
@@ -168,7 +152,7 @@ class Submissions:
 
 def _not_a_call(session: str, sender: str, body: bytes, is_guarded: bool) -> str:
     """Return why a restricted sender may not store this message in the session, or "" if it may."""
-    if is_call(session, body):
+    if restricted_calls.is_call(session, body):
         return name_refusal(sender)
     return only_calls_text(session) if is_guarded else ""
 
@@ -176,9 +160,9 @@ def _not_a_call(session: str, sender: str, body: bytes, is_guarded: bool) -> str
 class Recalls:
     def __init__(self, partition: OpenPartition) -> None:
         self._partition = partition
-        self._waiting: dict[Connection, deque[Retry]] = {}
+        self._waiting: dict[Connection, deque[sequencer_events.Retry]] = {}
 
-    def add(self, retry: Retry) -> None:
+    def add(self, retry: sequencer_events.Retry) -> None:
         """Respond to the retry in the background."""
         self._partition.counts.retries += len(retry.bodies)
         asker: Connection = cast(Any, retry.source).asker
@@ -187,7 +171,7 @@ class Recalls:
             spawn(self._serve(asker), "recall")
         self._enqueue(asker, retry)
 
-    def _enqueue(self, asker: Connection, retry: Retry) -> None:
+    def _enqueue(self, asker: Connection, retry: sequencer_events.Retry) -> None:
         self._waiting[asker].append(retry)
         if asker.principal is not None:  # Other peers are trusted to bound their messages in flight.
             asker.owes(1)
@@ -205,9 +189,9 @@ class Recalls:
             await asyncio.sleep(0)
         del self._waiting[asker]
 
-    def _next(self, waiting: deque[Retry], count: int) -> list[Retry]:
+    def _next(self, waiting: deque[sequencer_events.Retry], count: int) -> list[sequencer_events.Retry]:
         """Return the retries for the next read. Together they have no more messages than one run can have."""
-        retries: list[Retry] = []
+        retries: list[sequencer_events.Retry] = []
         room = self._partition.limits.run_messages_max
         for retry in islice(waiting, count):
             room -= len(retry.bodies)
@@ -216,7 +200,7 @@ class Recalls:
             retries.append(retry)
         return retries
 
-    def _resolve_first(self, asker: Connection, records: list[Numbered] | None) -> list[Effect]:
+    def _resolve_first(self, asker: Connection, records: list[Numbered] | None) -> list[sequencer_events.Effect]:
         """Remove the oldest retry, and return its responses. If `records` ends early, the rest of the retry waits again."""
         retry = self._waiting[asker].popleft()
         if asker.principal is not None:
@@ -227,7 +211,7 @@ class Recalls:
             if rest := retry.bodies[count:]:
                 self._enqueue(asker, retry._replace(first_n=retry.first_n + count, bodies=rest))
             retry = retry._replace(bodies=retry.bodies[:count])
-        return self._partition.sequencer.handle(RecalledEvent(retry, records))
+        return self._partition.sequencer.handle(sequencer_events.RecalledEvent(retry, records))
 
 
 class SignsOfLife:

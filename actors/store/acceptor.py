@@ -30,25 +30,8 @@ from trilogue.actors.net.connection import Connection, Refused
 from trilogue.actors.protocol.errors import Corrupt, DirectoryUnusable, WrongCluster
 from trilogue.actors.protocol.format.refusals import Code
 from trilogue.actors.protocol.limits import Limits
-from trilogue.actors.protocol.register.votes import (
-    EMPTY,
-    NO_BALLOT,
-    AcceptorCell,
-    Ballot,
-    KnownVoterSets,
-    Value,
-    VoterSet,
-    accept,
-    ballot_from,
-    check_key,
-    decode_voter_set,
-    encode_voter_set,
-    is_retired_era,
-    is_voter,
-    prepare,
-    value_from,
-    voter_set_from,
-)
+from trilogue.actors.protocol.register import votes
+from trilogue.actors.protocol.register.votes import Ballot, Value, decode_voter_set, is_voter, prepare
 from trilogue.actors.runtime.platforms import platform_problem
 from trilogue.actors.runtime.process import spawn
 from trilogue.actors.runtime.sqlite import FileKind, OlderFormat, OtherFile, open_sqlite
@@ -71,7 +54,7 @@ class Acceptor:
     """An open acceptor. Call its methods from the event loop; file access happens in a dedicated thread."""
 
     def __init__(
-        self, path: Path, database: sqlite3.Connection, acceptor: str, voter_sets: KnownVoterSets, limits: Limits
+        self, path: Path, database: sqlite3.Connection, acceptor: str, voter_sets: votes.KnownVoterSets, limits: Limits
     ) -> None:
         self.id = acceptor
         self._path = path
@@ -122,7 +105,7 @@ class Acceptor:
         return cls(path, database, acceptor, voter_sets, limits)
 
     @property
-    def voter_set(self) -> VoterSet | None:
+    def voter_set(self) -> votes.VoterSet | None:
         return self._voter_sets.newest
 
     @property
@@ -171,12 +154,12 @@ class Acceptor:
             case wire.VoterSet(number):
                 return partial(self._voter_set, number)
             case wire.Found(number, acceptors):
-                return partial(self._found, voter_set_from(number, acceptors))
+                return partial(self._found, votes.voter_set_from(number, acceptors))
             case wire.Prepare(number, key, n, proposer):
-                return partial(self._prepare, number, check_key(key), ballot_from(n, proposer))
+                return partial(self._prepare, number, votes.check_key(key), votes.ballot_from(n, proposer))
             case wire.Accept(number, key, n, proposer, fields):
-                value = value_from(fields, self._limits.register_data_bytes_max)
-                return partial(self._accept, number, check_key(key), ballot_from(n, proposer), value)
+                value = votes.value_from(fields, self._limits.register_data_bytes_max)
+                return partial(self._accept, number, votes.check_key(key), votes.ballot_from(n, proposer), value)
 
     async def _do(self, work: _Work) -> Any:
         if self._over is not None:
@@ -213,7 +196,7 @@ class Acceptor:
     def _commit(self, works: list[_Work]) -> list[Any]:
         """Run `works` in one transaction and return the result or refusal of each."""
         results: list[Any] = []
-        learned: list[VoterSet] = []
+        learned: list[votes.VoterSet] = []
         self._learned = learned
         try:
             self._database.execute("BEGIN IMMEDIATE")
@@ -243,20 +226,20 @@ class Acceptor:
         voter_set = self._voter_sets.get(number) if number else self._voter_sets.newest
         return [self.id, voter_set.number, voter_set.acceptors] if voter_set is not None else [self.id, 0, {}]
 
-    def _found(self, voter_set: VoterSet) -> None:
+    def _found(self, voter_set: votes.VoterSet) -> None:
         known = self._known(voter_set.number)
         if known is not None and known != voter_set:
             raise Refused(Code.CANNOT_TELL, f"voter set {voter_set.number} was founded by other acceptors: fetch it again")
         if known is None:
-            data = encode_voter_set(voter_set)
+            data = votes.encode_voter_set(voter_set)
             self._database.execute("INSERT INTO charters VALUES (?, ?, ?)", (voter_set.number, data, crc32(data)))
             self._learned.append(voter_set)
 
-    def _known(self, number: int) -> VoterSet | None:
+    def _known(self, number: int) -> votes.VoterSet | None:
         return self._voter_sets.get(number) or next((c for c in self._learned if c.number == number), None)
 
     def _prepare(self, number: int, key: str, ballot: Ballot) -> list[Any]:
-        if ballot != NO_BALLOT:
+        if ballot != votes.NO_BALLOT:
             self._check_era(number)
         cell, vote = prepare(self._cell(number, key), ballot)
         self._keep(number, key, cell)
@@ -264,7 +247,7 @@ class Acceptor:
 
     def _accept(self, number: int, key: str, ballot: Ballot, value: Value) -> list[Any]:
         self._check_era(number)
-        cell, vote = accept(self._cell(number, key), ballot, value)
+        cell, vote = votes.accept(self._cell(number, key), ballot, value)
         self._keep(number, key, cell)
         return [vote.ok, list(vote.promised)]
 
@@ -272,16 +255,16 @@ class Acceptor:
         """Refuse to vote in a voter set that a rescue has replaced."""
         known = [c for c in (self._voter_sets.newest, *self._learned) if c is not None]
         newest = max(known, key=lambda voter_set: voter_set.number, default=None)
-        if is_retired_era(number, newest):
+        if votes.is_retired_era(number, newest):
             raise Refused(Code.DEPOSED, f"voter set {number} is disabled: a rescue has replaced it")
 
-    def _cell(self, number: int, key: str) -> AcceptorCell:
+    def _cell(self, number: int, key: str) -> votes.AcceptorCell:
         if not is_voter(self._known(number), self.id):
             raise Refused(Code.CANNOT_TELL, f"this acceptor does not vote in voter set {number}: it may be new or wiped")
         row = self._database.execute("SELECT cell, crc FROM cells WHERE charter = ? AND key = ?", (number, key)).fetchone()
-        return EMPTY if row is None else _cell_from(self._path, number, key, *row)
+        return votes.EMPTY if row is None else _cell_from(self._path, number, key, *row)
 
-    def _keep(self, number: int, key: str, cell: AcceptorCell | None) -> None:
+    def _keep(self, number: int, key: str, cell: votes.AcceptorCell | None) -> None:
         if cell is not None:
             data = msgpack.packb([number, key, *cell], use_bin_type=True)
             self._database.execute("INSERT OR REPLACE INTO cells VALUES (?, ?, ?, ?)", (number, key, data, crc32(data)))
@@ -297,7 +280,7 @@ def set_aside(directory: Path) -> None:
             path.rename(path.with_name(f"{path.name}.damaged-{int(path.stat().st_mtime)}"))
 
 
-def _load(path: Path, database: sqlite3.Connection, cluster: str) -> tuple[str, KnownVoterSets]:
+def _load(path: Path, database: sqlite3.Connection, cluster: str) -> tuple[str, votes.KnownVoterSets]:
     """Verify every row, and return the acceptor's id and its known voter sets."""
     checks = database.execute("PRAGMA quick_check(1)").fetchall()
     if checks != [("ok",)]:
@@ -309,7 +292,7 @@ def _load(path: Path, database: sqlite3.Connection, cluster: str) -> tuple[str, 
     [(acceptor_id, own_cluster)] = rows
     if own_cluster != cluster:
         raise WrongCluster(f"{path} belongs to cluster {own_cluster}, not to {cluster}: give this cluster another directory")
-    voter_sets = KnownVoterSets()
+    voter_sets = votes.KnownVoterSets()
     for number, data, crc in database.execute("SELECT number, charter, crc FROM charters ORDER BY number"):
         voter_set = decode_voter_set(data) if crc32(data) == crc else None
         if voter_set is None or voter_set.number != number:
@@ -320,12 +303,12 @@ def _load(path: Path, database: sqlite3.Connection, cluster: str) -> tuple[str, 
     return acceptor_id, voter_sets
 
 
-def _cell_from(path: Path, number: int, key: str, data: bytes, crc: int) -> AcceptorCell:
+def _cell_from(path: Path, number: int, key: str, data: bytes, crc: int) -> votes.AcceptorCell:
     try:
         if crc32(data) == crc:
             match msgpack.unpackb(data, use_list=True, raw=False):
                 case [named, name, promised, accepted, value] if (named, name) == (number, key):
-                    return AcceptorCell(Ballot(*promised), Ballot(*accepted), None if value is None else Value(*value))
+                    return votes.AcceptorCell(Ballot(*promised), Ballot(*accepted), None if value is None else Value(*value))
     except ValueError, TypeError:
         pass
     raise _corrupt(path, f"the row for key {key!r} of voter set {number} fails its check")

@@ -56,33 +56,12 @@ from trilogue.actors.journal.control_records import Position
 from trilogue.actors.journal.journal import Journal
 from trilogue.actors.journal.media.reserve_file import NO_SPACE
 from trilogue.actors.protocol.errors import Corrupt, Unavailable
+from trilogue.actors.protocol.format import records
 from trilogue.actors.protocol.format.compacted_frame import compact_frame, header_of
 from trilogue.actors.protocol.format.folds import Link, Span, span_of, without_covered
 from trilogue.actors.protocol.format.frames import ANY_FRAME_BYTES
 from trilogue.actors.protocol.format.handler_sessions import plain_name
-from trilogue.actors.protocol.format.records import (
-    ALIAS,
-    BODIES,
-    CLEARED,
-    EDIT,
-    EXPIRY,
-    FIRST_SEQ,
-    FLOOR,
-    FOLD,
-    GONE,
-    KEYED,
-    KIND,
-    REVISED,
-    RUN,
-    SESSION,
-    SKIP,
-    TRIM,
-    Expiry,
-    Fold,
-    LowWatermark,
-    Revised,
-    unpack_record,
-)
+from trilogue.actors.protocol.format.records import EDIT, FIRST_SEQ, GONE, KIND, RUN, SKIP, Expiry, Fold, LowWatermark, Revised
 from trilogue.actors.protocol.format.watermarks import removes_all_of
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.messages import Edit
@@ -131,25 +110,25 @@ class FoldedRecords:
 
     def _is_covered(self, frame_index: int, item: list[Any]) -> bool:
         kind = item[KIND]
-        if kind in (EXPIRY, FLOOR, FOLD):
+        if kind in (records.EXPIRY, records.FLOOR, records.FOLD):
             return self._is_superseded(frame_index, item)
-        if kind not in (RUN, KEYED, GONE, SKIP, ALIAS, TRIM, EDIT, REVISED, CLEARED):
+        if kind not in (RUN, records.KEYED, GONE, SKIP, records.ALIAS, records.TRIM, EDIT, records.REVISED, records.CLEARED):
             return False
-        session = item[SESSION]
+        session = item[records.SESSION]
         if (upto := self._covered_upto.get(session)) is None:
             fold = self._flushed(session)
             upto = self._covered_upto[session] = fold.upto_frame if fold is not None else 0
         if frame_index > upto:
             return False
-        if kind in (RUN, KEYED, GONE):
+        if kind in (RUN, records.KEYED, GONE):
             return item[FIRST_SEQ] > 1 or plain_name(session) is session
-        record = unpack_record(item)
+        record = records.unpack_record(item)
         if isinstance(record, Revised):
             return record.properties.revision < self._index.properties(session).revision
         return not isinstance(record, Edit) or record.body is not None
 
     def _is_superseded(self, frame_index: int, item: list[Any]) -> bool:
-        record = unpack_record(item)
+        record = records.unpack_record(item)
         if isinstance(record, Fold):
             newest = self._flushed(record.session, (record.after_frame + 1, 0))
             return newest is not None and newest.after_frame == record.after_frame and newest.upto_frame > record.upto_frame
@@ -513,4 +492,4 @@ class Compactor:
 
 
 def _all_seqs(item: list[Any]) -> Sequence[int]:
-    return [Edit._make(item).seq] if item[KIND] == EDIT else range(item[FIRST_SEQ], item[FIRST_SEQ] + len(item[BODIES]))
+    return [Edit._make(item).seq] if item[KIND] == EDIT else range(item[FIRST_SEQ], item[FIRST_SEQ] + len(item[records.BODIES]))

@@ -9,18 +9,7 @@
 from collections import defaultdict, deque
 from collections.abc import Sequence
 
-from trilogue.actors.journal.control_records import (
-    ChainBroken,
-    Entry,
-    FenceRecord,
-    FrameFilled,
-    FrameFound,
-    FramesFilled,
-    FramesFound,
-    FrameUnreadable,
-    JoinRecord,
-    Position,
-)
+from trilogue.actors.journal import control_records
 from trilogue.actors.protocol.format.folds import Link
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.storage.partition_state import Fence, Interval, PartitionState
@@ -80,7 +69,7 @@ class StoreContents:
         self.places[log] = FramePositions()
         return places.segments()
 
-    def stored(self, writes: Sequence[Write], positions: Sequence[Position]) -> None:
+    def stored(self, writes: Sequence[Write], positions: Sequence[control_records.Position]) -> None:
         """Record the positions of writes that have reached the disk."""
         for write, position in zip(writes, positions, strict=True):
             if isinstance(write, WriteFrame):
@@ -93,53 +82,53 @@ class StoreContents:
             elif isinstance(write, WriteJoin) and write.kept is not None:
                 self._join(write, write.kept, write.base)
 
-    def replay(self, entry: Entry) -> None:
+    def replay(self, entry: control_records.Entry) -> None:
         state = self.state
-        if isinstance(entry, FrameFound | FrameUnreadable):
+        if isinstance(entry, control_records.FrameFound | control_records.FrameUnreadable):
             partition = entry.header.partition
             state.replay_frame(entry.header)
             self._positions_of(partition).take_span(entry.header.first, entry.header.index, entry.position)
             self._segments[partition].add(entry.position.segment)
-            if isinstance(entry, FrameUnreadable):
+            if isinstance(entry, control_records.FrameUnreadable):
                 state.partition(partition).bad.add(entry.header.index)
-        elif isinstance(entry, FramesFound):
+        elif isinstance(entry, control_records.FramesFound):
             partition = entry.partition
             first = entry.first
             state.partition(partition).take_run(first, entry.prev_crc, entry.committed_upto, entry.epochs, entry.crcs)
             self._positions_of(partition).take_run(first, entry.segment, entry.offsets, entry.sizes)
             self._segments[partition].add(entry.segment)
-        elif isinstance(entry, FrameFilled):
+        elif isinstance(entry, control_records.FrameFilled):
             partition = entry.header.partition
             state.replay_fill(entry.header)
             frames = entry.header.index - entry.header.first + 1
             self._fill(partition, entry.header.index, entry.position, state.partition(partition).base, frames)
-        elif isinstance(entry, FramesFilled):
+        elif isinstance(entry, control_records.FramesFilled):
             run = entry.frames
             held = state.partition(entry.frames.partition)
             held.fill_run(run.first, run.prev_crc, run.committed_upto, run.epochs, run.crcs)
             self._positions_of(run.partition).fill_run(run.segment, run.offsets, run.sizes, held.base)
             self._note_filled(run.partition, run.segment)
-        elif isinstance(entry, FenceRecord):
+        elif isinstance(entry, control_records.FenceRecord):
             state.replay_fence(entry.partition, Fence(entry.epoch, entry.writer, entry.address))
-        elif isinstance(entry, JoinRecord):
+        elif isinstance(entry, control_records.JoinRecord):
             partition = entry.partition
             fence = Fence(entry.epoch, entry.writer, entry.address)
             kept = state.replay_join(partition, fence, entry.number, entry.first, entry.prev_crc, entry.intervals)
             if kept is not None:
                 self._join(entry, kept, state.partition(partition).base)
-        elif isinstance(entry, ChainBroken):
+        elif isinstance(entry, control_records.ChainBroken):
             kept = state.partition(entry.partition).pass_over(entry.first, entry.prev_crc)
             self._positions_of(entry.partition).join(entry.first, kept, state.partition(entry.partition).base)
         else:
             state.replay_incarnation()
 
-    def _join(self, join: WriteJoin | JoinRecord, kept: list[Interval], base: int) -> None:
+    def _join(self, join: WriteJoin | control_records.JoinRecord, kept: list[Interval], base: int) -> None:
         self._positions_of(join.partition).join(join.first, kept, base)
         if (join.first, join.prev_crc) == RELEASE_BASE:
             self.places[join.partition].obsolete.clear()
             self.released.append((join.partition, self._segments.pop(join.partition, set())))
 
-    def _fill(self, partition: int, index: int, position: Position, base: int, frames: int) -> None:
+    def _fill(self, partition: int, index: int, position: control_records.Position, base: int, frames: int) -> None:
         self._positions_of(partition).fill(index, position, base, frames)
         self._note_filled(partition, position.segment)
 

@@ -23,23 +23,10 @@ import msgspec
 from trilogue.actors.index.entries import IndexPart, ReadRecord, RecordLocation
 from trilogue.actors.index.partition import PartitionIndex
 from trilogue.actors.protocol.delivery.fan_out import MESSAGE_COST_BYTES, SHORT_PAGE_MESSAGES_MAX
+from trilogue.actors.protocol.format import records
 from trilogue.actors.protocol.format.blocks import reader_batch_of
 from trilogue.actors.protocol.format.compacted_frame import holds_only_watermarks, last_stored, payload_of_records
-from trilogue.actors.protocol.format.records import (
-    ALIAS,
-    BODIES,
-    CLEARED,
-    EDIT,
-    FOLD,
-    GONE,
-    KEYED,
-    KIND,
-    REVISED,
-    RUN,
-    SKIP,
-    THINNED,
-    TRIM,
-)
+from trilogue.actors.protocol.format.records import ALIAS, BODIES, CLEARED, EDIT, FOLD, GONE, KEYED, KIND, RUN, SKIP, TRIM
 from trilogue.actors.protocol.ids import RESERVED
 from trilogue.actors.store.frame_positions import FramePositions
 from trilogue.wire import BATCH
@@ -51,7 +38,9 @@ STEP_S: Final = 0.025
 
 type _Wanted = tuple[int, str, RecordLocation]
 """A record, after its session's number in the request and its name."""
-_OF_SESSIONS: Final = frozenset({BATCH, THINNED, RUN, KEYED, SKIP, ALIAS, GONE, TRIM, REVISED, CLEARED, EDIT, FOLD})
+_OF_SESSIONS: Final = frozenset(
+    {BATCH, records.THINNED, RUN, KEYED, SKIP, ALIAS, GONE, TRIM, records.REVISED, CLEARED, EDIT, FOLD}
+)
 IDLE_FRAMES_MAX: Final = 256
 """How many frames of watermarks the search steps back over. It must exceed 68: each of 34 rules may log one, in two frames."""
 
@@ -139,7 +128,7 @@ def sessions_in(frame: bytes) -> set[str]:
 
 
 def _names_in(head: _RecordHead) -> list[str]:
-    sessions = head.sessions[1] if head.kind == THINNED else head.sessions
+    sessions = head.sessions[1] if head.kind == records.THINNED else head.sessions
     return [sessions] if isinstance(sessions, str) else sessions
 
 

@@ -26,15 +26,8 @@ from trilogue.actors.journal.control_records import FenceRecord, FillRecord, Joi
 from trilogue.actors.journal.journal import Journal, Record
 from trilogue.actors.journal.medium import JournalFull
 from trilogue.actors.net.connection import Connection
-from trilogue.actors.protocol.storage.store_state import (
-    Effect,
-    RespondEffect,
-    Write,
-    WriteFence,
-    WriteFill,
-    WriteFrame,
-    WriteJoin,
-)
+from trilogue.actors.protocol.storage import store_state
+from trilogue.actors.protocol.storage.store_state import RespondEffect, WriteFill, WriteFrame
 from trilogue.actors.protocol.timing.slow_syncs import SyncGauge
 from trilogue.actors.runtime.process import guarded
 
@@ -50,7 +43,7 @@ class WriteBatch:
     __slots__ = ("entries", "error", "frame_bytes", "has_records", "positions", "responses", "took_s", "writes")
 
     def __init__(self) -> None:
-        self.writes: list[Write] = []
+        self.writes: list[store_state.Write] = []
         self.entries: list[bytes | Record] = []  # One for each write, until the journal has got them.
         self.responses: list[tuple[Connection, wire.Message]] = []
         self.frame_bytes = 0
@@ -96,7 +89,7 @@ class WriteQueue:
         self._last_source: Connection | None = None
         self._requests_in_a_row = 0  # from `_last_source`
 
-    def execute(self, source: Connection, effects: Iterable[Effect]) -> bool:
+    def execute(self, source: Connection, effects: Iterable[store_state.Effect]) -> bool:
         """Execute the effects of one request from `source`. Return whether its response depends on a sync."""
         batch = self._pending
         is_accepted = False
@@ -196,10 +189,10 @@ class WriteQueue:
             self._on_synced(batch)
 
 
-def record_of(write: WriteFence | WriteJoin | WriteFill) -> FenceRecord | JoinRecord | FillRecord:
+def record_of(write: store_state.WriteFence | store_state.WriteJoin | WriteFill) -> FenceRecord | JoinRecord | FillRecord:
     if isinstance(write, WriteFill):
         return FillRecord(write.partition, write.frame)
-    if isinstance(write, WriteJoin):
+    if isinstance(write, store_state.WriteJoin):
         kept = write.intervals if write.kept is None else write.kept
         return JoinRecord(write.partition, *write.fence, write.number, write.first, write.prev_crc, tuple(kept))
     return FenceRecord(write.partition, *write.fence)

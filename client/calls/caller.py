@@ -33,19 +33,11 @@ from trilogue.actors.protocol.layout import Layout
 from trilogue.actors.protocol.messages import Ack
 from trilogue.actors.protocol.sequencing.restricted_calls import marked, not_exposed
 from trilogue.actors.runtime.tasks import Tasks, Timer
-from trilogue.client.calls import tracer
+from trilogue.client.calls import large_calls, tracer
 from trilogue.client.calls.early_results import EarlyResults, Listening
 from trilogue.client.calls.events import CallProgress, EventSource
 from trilogue.client.calls.interface import MethodInterface
-from trilogue.client.calls.large_calls import (
-    NOTICE,
-    NOTICE_BYTES,
-    DetachedBody,
-    LargeCalls,
-    StoredValues,
-    Transfers,
-    whole_body,
-)
+from trilogue.client.calls.large_calls import DetachedBody, LargeCalls, StoredValues, Transfers
 from trilogue.client.calls.own_calls import own_body
 from trilogue.client.calls.pending_schedules import PendingSchedule
 from trilogue.client.calls.repeats import CallIdentity, OriginalCall, Originals, original_body
@@ -332,7 +324,7 @@ class Caller:
             value = body.value if isinstance(body, DetachedBody) else None
         if (spans := tracer.spans) is not None:
             span, body = spans.begin_query(session, body, self._bytes_max)
-        work = self._query(group, session, body if value is None else whole_body(body, value), timeout_s, sender)
+        work = self._query(group, session, body if value is None else large_calls.whole_body(body, value), timeout_s, sender)
         outcome: bytes = await (work if spans is None else spans.until(span, work))
         return outcome
 
@@ -358,7 +350,7 @@ class Caller:
         try:
             async with asyncio.timeout(timeout_s):
                 response = await ask(body) if type(body) is bytes else b""
-                if response and response[:NOTICE_BYTES] != NOTICE:
+                if response and response[: large_calls.NOTICE_BYTES] != large_calls.NOTICE:
                     return response
                 return await self._transfers.finish(ask, body, response, failed)
         except TimeoutError:

@@ -51,16 +51,9 @@ from trilogue.actors.runtime.tasks import Tasks
 from trilogue.client.connection.links import Links
 from trilogue.client.outbox.outbox import Outbox
 from trilogue.client.outbox.parcels import Attachment, PendingMessage
+from trilogue.commits.calls import large_values
 from trilogue.commits.calls.call_messages import Arguments, CallMessage, pack_call, unpack_call
-from trilogue.commits.calls.large_values import (
-    LARGE_ARGUMENTS,
-    LargeValue,
-    ValueRef,
-    detach_call,
-    ref_of_body,
-    ref_of_call,
-    ref_of_outcome,
-)
+from trilogue.commits.calls.large_values import LargeValue, ValueRef
 from trilogue.commits.calls.outcomes import ERROR, VALUE, Failure
 from trilogue.values.class_changes.classes import name_of
 from trilogue.values.value_format import VALUE_BYTES_MAX, over_limit_text
@@ -112,7 +105,7 @@ _shared: Final[WeakValueDictionary[ValueRef, _SharedParts]] = WeakValueDictionar
 
 def detached(call: CallMessage) -> DetachedBody:
     """Encode a call with large arguments. Any thread may call this."""
-    small, (ref, parts) = detach_call(call)
+    small, (ref, parts) = large_values.detach_call(call)
     body = DetachedBody(small)
     body.value = LargeValue(ref, _shared.setdefault(ref, _SharedParts(parts)))
     return body
@@ -120,7 +113,7 @@ def detached(call: CallMessage) -> DetachedBody:
 
 def whole_body(body: bytes, value: LargeValue) -> LargeValue:
     """Return the parts of the body with the arguments in place of their reference. The result has no digest."""
-    head, _, tail = body.partition(msgpack.packb({LARGE_ARGUMENTS: value.ref.packed()}))
+    head, _, tail = body.partition(msgpack.packb({large_values.LARGE_ARGUMENTS: value.ref.packed()}))
     return LargeValue(ValueRef(b"", len(head) + value.ref.size_bytes + len(tail)), [head, *value.parts, tail])
 
 
@@ -168,7 +161,7 @@ class LargeCalls:
 
     async def result(self, session: str, seq: int, outcome: bytes, deadline: float) -> bytes:
         """Return the outcome to which `outcome` refers. Raises `NoResult`, or `CallTimeout` if it fails after `deadline`."""
-        ref = ref_of_outcome(outcome)
+        ref = large_values.ref_of_outcome(outcome)
         assert ref is not None
 
         async def once() -> bytes | None:
@@ -188,7 +181,7 @@ class LargeCalls:
 
     async def resolved(self, session: str, call: CallMessage) -> CallMessage | None:
         """Return a stored call with its whole arguments, or None if they are gone. Raises `Unavailable`."""
-        if (ref := ref_of_call(call)) is None:
+        if (ref := large_values.ref_of_call(call)) is None:
             return call
         arguments = await self._values.read_arguments(session, ref)
         return None if arguments is None else call._replace(arguments=arguments)
@@ -199,7 +192,7 @@ class LargeCalls:
             return True
         if not attachment.is_being_written:
             attachment.is_being_written = True
-            ref = ref_of_body(message.body)
+            ref = large_values.ref_of_body(message.body)
             assert ref is not None
             self._tasks.spawn(self._write(message, attachment, ref), "trilogue-arguments")
         return False

@@ -19,16 +19,8 @@ from trilogue.client.calls.pending_schedules import ScheduledCall, listed_argume
 from trilogue.client.calls.unfinished import ClientExpression, ClientExpressions, Scheduler
 from trilogue.client.connection.queries import SEQ_MAX, check_count
 from trilogue.client.handler_writes import check_write, running_handler
-from trilogue.commits.calls.call_messages import (
-    CALL,
-    SCHEDULE,
-    SEND,
-    UNSCHEDULE,
-    CallMessage,
-    OutgoingSignal,
-    check_name,
-    pack_call,
-)
+from trilogue.commits.calls import call_messages
+from trilogue.commits.calls.call_messages import SCHEDULE, CallMessage, OutgoingSignal
 from trilogue.commits.calls.continuations import choice_of, resumed_text
 from trilogue.commits.calls.schedules import UNSET, Duration, Schedule, check_schedule_name, new_schedule
 from trilogue.values.large.size_bounds import FarTooLarge
@@ -56,7 +48,7 @@ def signal_for(method: MethodInterface, name: str, value: Any, key: str | None) 
     """Check and encode a signal for a call of this method. Raises `UsageError`."""
     from trilogue.values.methods.typed_value import TypedValue  # pydantic would slow down the command line.
 
-    check_name("signal", name)
+    call_messages.check_name("signal", name)
     try:
         packed = TypedValue(Any, f"signal {name!r}").dump_untyped(value)
     except FarTooLarge as error:
@@ -101,7 +93,7 @@ class ActorMethod[**P, R]:
         Raises `CallFailed` if the method raised. Raises `CallTimeout` if the wait timed out; the call may then still run. Also
         raises the errors of `Client.send`.
         """
-        return self._call(self._body(CALL, args, kwargs))
+        return self._call(self._body(call_messages.CALL, args, kwargs))
 
     def options(self, *, key: str | None = _UNCHANGED, timeout_s: float | None = _UNCHANGED) -> Self:
         """Return this method with other options: ``await account.deposit.options(key="payment-7")(amount)``.
@@ -125,7 +117,7 @@ class ActorMethod[**P, R]:
 
     def start(self, /, *args: P.args, **kwargs: P.kwargs) -> Coroutine[Any, Any, CallHandle[R]]:
         """Store the call, and return a handle for its result without waiting for it to run."""
-        return self._start(self._body(CALL, args, kwargs))
+        return self._start(self._body(call_messages.CALL, args, kwargs))
 
     async def result(self, seq: int) -> R:
         """Short for `handle` with this seq, followed by `CallHandle.result`."""
@@ -148,7 +140,7 @@ class ActorMethod[**P, R]:
 
     def send(self, /, *args: P.args, **kwargs: P.kwargs) -> Coroutine[Any, Any, Ack]:
         """Store a one-way call, which has no result. If the method raises, its retry policy or its class's policy applies."""
-        return self._store(self._body(SEND, args, kwargs))
+        return self._store(self._body(call_messages.SEND, args, kwargs))
 
     def schedule(
         self,
@@ -189,7 +181,7 @@ class ActorMethod[**P, R]:
         """
         self._use()
         name = None if name is None else check_schedule_name(name)
-        return self._store(pack_call(UNSCHEDULE, self._method.name, {}, False, name))
+        return self._store(call_messages.pack_call(call_messages.UNSCHEDULE, self._method.name, {}, False, name))
 
     async def schedules(self) -> list[ScheduledCall]:
         """Return this method's schedules, the next one first.
@@ -220,7 +212,7 @@ class ActorMethod[**P, R]:
             size_bytes += len(arguments[name])
         if size_bytes > _PACKED_BYTES_MAX:
             return detached(CallMessage(kind, self._method.name, arguments, False, detail))
-        return pack_call(kind, self._method.name, arguments, False, detail)
+        return call_messages.pack_call(kind, self._method.name, arguments, False, detail)
 
     async def _call(self, body: bytes) -> R:
         if self._method.is_read_only:
@@ -377,7 +369,7 @@ class SyncActorMethod[**P, R]:
 
     def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> R:
         """Call the method and return its result, like `ActorMethod.__call__`."""
-        body = self._async._body(CALL, args, kwargs)
+        body = self._async._body(call_messages.CALL, args, kwargs)
         return self._run(lambda: self._async._call(body))
 
     def options(self, *, key: str | None = _UNCHANGED, timeout_s: float | None = _UNCHANGED) -> SyncActorMethod[P, R]:

@@ -12,16 +12,8 @@ from trilogue.actors.protocol.errors import UsageError
 from trilogue.client.calls.interface import ActorInterface, MethodInterface
 from trilogue.client.calls.methods import DEFAULT_TIMEOUT_S, check_timeout, seq_or_none, signal_for
 from trilogue.client.calls.unfinished import NO_ARGUMENTS, NO_AWAIT, UNAWAITED_CALL, Expressions, OpenExpression, Scheduler
-from trilogue.commits.calls.call_messages import (
-    SCHEDULE,
-    SEND,
-    UNSCHEDULE,
-    Arguments,
-    OutgoingCall,
-    OutgoingSignal,
-    ReplyTarget,
-    check_name,
-)
+from trilogue.commits.calls import call_messages
+from trilogue.commits.calls.call_messages import SCHEDULE, SEND, Arguments, OutgoingCall, OutgoingSignal, ReplyTarget
 from trilogue.commits.calls.schedules import Duration, check_schedule_name, new_schedule
 from trilogue.values.large.size_bounds import arguments_too_large
 
@@ -321,7 +313,7 @@ class OneWayMethod[**P, R = Any]:
             changed._timeout_s = check_timeout(timeout_s)
             changed._has_default_timeout = False
         if name is not None:
-            changed._name = check_name("call", name)
+            changed._name = call_messages.check_name("call", name)
         changed._expression = OpenExpression(self._sender._expressions(), NO_ARGUMENTS, f"{self._method.label}.options")
         return changed
 
@@ -354,7 +346,7 @@ class OneWayMethod[**P, R = Any]:
         """Cancel this method's schedule of that name, or by default all its schedules."""
         name = None if name is None else check_schedule_name(name)
         # The returned object explains the mistake if it is awaited.
-        return self._send(UNSCHEDULE, {}, name, "only cancels schedules")  # type: ignore[return-value]
+        return self._send(call_messages.UNSCHEDULE, {}, name, "only cancels schedules")  # type: ignore[return-value]
 
     def __repr__(self) -> str:
         return f"<method {self._method.name} of actor {self._session!r}>"

@@ -18,17 +18,8 @@ from typing import Any, Final, NamedTuple
 
 from trilogue import wire
 from trilogue.actors.protocol.errors import HistoryTrimmed, TrilogueError, Unavailable
-from trilogue.actors.protocol.format.grants import (
-    SENDER,
-    Change,
-    Grant,
-    GrantTable,
-    change_bodies,
-    check_hidden,
-    grants_session,
-    hidden_upto,
-    shown,
-)
+from trilogue.actors.protocol.format import grants
+from trilogue.actors.protocol.format.grants import Change, Grant, GrantTable, shown
 from trilogue.actors.protocol.ids import HIDDEN
 from trilogue.actors.protocol.layout import Layout
 from trilogue.actors.protocol.sequencing.mutations import ANY, APPEND, Mutation, MutationOutcome, MutationResult
@@ -83,7 +74,7 @@ class Grants:
 
     async def levels(self, member: str) -> Mapping[str, Grant]:
         """Return the member's current grants. A later call reads only the changes since."""
-        session = grants_session(member)
+        session = grants.grants_session(member)
         self._links.routes.trust.need_all_rights("read grants")
         head = await self.confirmed_head(session)
         table, _ = await self.read(session, self._cached.get(session) or GrantTable(), head)
@@ -97,14 +88,14 @@ class Grants:
 
     async def give(self, member: str, changes: Mapping[str, Change]) -> None:
         """Like `change`, but raise `InvalidRange` if an `after` is beyond its session's last seq."""
-        if afters := hidden_upto(changes):
+        if afters := grants.hidden_upto(changes):
             self._links.routes.trust.need_all_rights("change grants")
-            check_hidden(afters, await self._history.heads(afters))
+            grants.check_hidden(afters, await self._history.heads(afters))
         await self.change(member, changes)
 
     async def change(self, member: str, changes: Mapping[str, Change]) -> None:
         """Grant or revoke (None) sessions. After `Unavailable`, any of the changes may have been made."""
-        session, bodies = grants_session(member), change_bodies(changes)
+        session, bodies = grants.grants_session(member), grants.change_bodies(changes)
         self._links.routes.trust.need_all_rights("change grants")
         is_due = len(changes) >= CHECK_EVERY
         for body in bodies:
@@ -187,7 +178,7 @@ class Grants:
         await self._history.trim(session, table.upto + 1)
 
     async def _append(self, session: str, body: bytes) -> int:
-        result = await self._mutations.once(Mutation(session, APPEND, body=body), SENDER)
+        result = await self._mutations.once(Mutation(session, APPEND, body=body), grants.SENDER)
         if result.outcome != MutationOutcome.DONE:
             raise Unavailable(f"session {session!r} has refused a change: {MutationOutcome(result.outcome).name}")
         return result.seq

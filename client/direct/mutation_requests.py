@@ -18,28 +18,13 @@ from time import time_ns
 from typing import Final, NamedTuple
 
 from trilogue import wire
-from trilogue.actors.protocol.errors import (
-    Forbidden,
-    InvalidRange,
-    MessageTooLarge,
-    SessionClosed,
-)
+from trilogue.actors.protocol import errors
 from trilogue.actors.protocol.format.body_forms import BodyForm
 from trilogue.actors.protocol.format.records import Properties
 from trilogue.actors.protocol.ids import OUTBOX_ID_HEX_DIGITS, RELAYED, producer_id_of, sender_id_of
 from trilogue.actors.protocol.layout import Layout
-from trilogue.actors.protocol.sequencing.mutations import (
-    ANY,
-    APPEND,
-    DELETE,
-    EPOCH_MAX,
-    REPLACE,
-    Mutation,
-    MutationOutcome,
-    MutationResult,
-    number_of,
-    split_number,
-)
+from trilogue.actors.protocol.sequencing import mutations
+from trilogue.actors.protocol.sequencing.mutations import ANY, DELETE, REPLACE, Mutation, MutationOutcome, number_of
 from trilogue.client.connection.queries import History, check_head
 
 _CREATOR: Final = "\N{CROWN} creator"  # Outside Latin-1, so no Producer-Id header can name it. Never change it.
@@ -70,11 +55,11 @@ class MutationSender:
         self._links = history.links
         self._channels: list[Channel] = []  # The idle channels.
 
-    async def look(self, session: str, layout: Layout | None = None) -> MutationResult:
+    async def look(self, session: str, layout: Layout | None = None) -> mutations.MutationResult:
         """Return the session's last seq and properties. `layout` is as for `History`."""
         return await self._ask(Mutation(session), layout)
 
-    async def once(self, mutation: Mutation, sender: str, layout: Layout | None = None) -> MutationResult:
+    async def once(self, mutation: Mutation, sender: str, layout: Layout | None = None) -> mutations.MutationResult:
         """Apply the mutation exactly once, under a number that this client allocates. `layout` is as for `History`."""
         result = await self.on_channel(self.take_channel(), mutation, sender, layout)
         return result._replace(outcome=MutationOutcome.DONE) if result.outcome == MutationOutcome.DUPLICATE else result
@@ -84,18 +69,18 @@ class MutationSender:
 
     async def on_channel(
         self, channel: Channel, mutation: Mutation, sender: str, layout: Layout | None = None
-    ) -> MutationResult:
+    ) -> mutations.MutationResult:
         """Send the mutation, then free the channel for reuse. If this raises, the caller keeps the channel for a retry."""
         result = await self._ask(_numbered(mutation, channel.sender_id(sender), number_of(channel.epoch, 0)), layout)
-        if channel.epoch < EPOCH_MAX:
+        if channel.epoch < mutations.EPOCH_MAX:
             self._channels.append(Channel(channel.outbox_id, channel.epoch + 1))
         return result
 
-    async def numbered(self, mutation: Mutation, sender_id: str, n: int) -> MutationResult:
+    async def numbered(self, mutation: Mutation, sender_id: str, n: int) -> mutations.MutationResult:
         """Send a mutation under an id and a number that the caller has chosen. They count in all lives of the session."""
         return await self._ask(_numbered(mutation, sender_id, n))
 
-    async def of_producer(self, mutation: Mutation, sender: str, producer: str) -> MutationResult:
+    async def of_producer(self, mutation: Mutation, sender: str, producer: str) -> mutations.MutationResult:
         """Send a mutation under the name `producer`, with the number that the caller has chosen in `mutation.n`.
 
         The mutation applies to the session generation `mutation.life`, or to the current generation if that is `ANY`.
@@ -113,13 +98,13 @@ class MutationSender:
             else:
                 return result
 
-    async def create(self, mutation: Mutation, sender: str) -> MutationResult:
+    async def create(self, mutation: Mutation, sender: str) -> mutations.MutationResult:
         """Send a CREATE, and record `sender` as the creator.
 
         If the session already has messages but no content type, no creator is recorded, and the outcome is OVERTAKEN.
         """
         # The producer epoch is random, so that only a retry of this CREATE counts as a duplicate, and no other CREATE does.
-        mutation = mutation._replace(n=number_of(1 + secrets.randbelow(EPOCH_MAX), 0))
+        mutation = mutation._replace(n=number_of(1 + secrets.randbelow(mutations.EPOCH_MAX), 0))
         properties = Properties()
         while True:
             result = await self.of_producer(mutation._replace(life=properties.life, if_head=properties.after), sender, _CREATOR)
@@ -127,18 +112,18 @@ class MutationSender:
                 return result._replace(outcome=_OF_CREATE.get(result.outcome, result.outcome))
             properties = result.properties
 
-    async def delete_as_forgotten(self, session: str, if_head: int = ANY) -> MutationResult:
+    async def delete_as_forgotten(self, session: str, if_head: int = ANY) -> mutations.MutationResult:
         """Send a DELETE, and record that the session was forgotten."""
         result = await self.of_producer(Mutation(session, DELETE, n=1, if_head=if_head), "operator", _FORGETTER)
         if result.outcome == MutationOutcome.MISSING and result.properties.life:
-            await self.numbered(Mutation(session, APPEND), forgetter_id(result.properties.life - 1), 1)
+            await self.numbered(Mutation(session, mutations.APPEND), forgetter_id(result.properties.life - 1), 1)
         return result
 
     async def created_life(self, session: str, sender: str) -> int | None:
         """Return the session's current generation (`life`) if `sender` created the session, and otherwise None."""
         # Send a mutation that is certain to be refused. The refusal has the last number that this sender used under the
         # producer name `_CREATOR`. That number is 0 unless the sender created the session.
-        result = await self.of_producer(Mutation(session, APPEND, n=1, if_head=IMPOSSIBLE_HEAD), sender, _CREATOR)
+        result = await self.of_producer(Mutation(session, mutations.APPEND, n=1, if_head=IMPOSSIBLE_HEAD), sender, _CREATOR)
         return result.properties.life if result.last_n else None
 
     async def replace(self, session: str, seq: int, body: bytes | None, sender: str, form: BodyForm = BodyForm.UNKNOWN) -> None:
@@ -147,24 +132,24 @@ class MutationSender:
         of_anyone = rights is None or bool(rights.may("trim")(session))
         result = await self.once(Mutation(session, REPLACE, body=body, seq=seq, of_anyone=of_anyone, form=form), sender)
         if result.outcome == MutationOutcome.NOT_OWN:
-            raise Forbidden(f"message {seq} of session {session!r} is not from {sender}: that needs the right to trim")
+            raise errors.Forbidden(f"message {seq} of session {session!r} is not from {sender}: that needs the right to trim")
         if result.outcome == MutationOutcome.CLOSED:
-            raise SessionClosed(f"session {session!r} is closed: its messages can only be erased")
+            raise errors.SessionClosed(f"session {session!r} is closed: its messages can only be erased")
         if result.outcome != MutationOutcome.DONE:
-            raise InvalidRange(f"session {session!r} has no message {seq}, or it was deleted: nothing was changed")
+            raise errors.InvalidRange(f"session {session!r} has no message {seq}, or it was deleted: nothing was changed")
 
-    async def _ask(self, mutation: Mutation, layout: Layout | None = None) -> MutationResult:
+    async def _ask(self, mutation: Mutation, layout: Layout | None = None) -> mutations.MutationResult:
         seen = self._links.heads.of(mutation.session)
 
-        def read(item: wire.MutationResultFields) -> MutationResult:
+        def read(item: wire.MutationResultFields) -> mutations.MutationResult:
             outcome, seq, head, last_n, properties, stored_on = item
             if mutation.action != REPLACE:
                 check_head(mutation.session, head, seen)
-            return MutationResult(outcome, seq, head, last_n, Properties._make(properties), stored_on)
+            return mutations.MutationResult(outcome, seq, head, last_n, Properties._make(properties), stored_on)
 
         result = await self._links.ask(mutation.session, read, wire.Relay(mutation), layout=layout)
         if result.outcome == MutationOutcome.TOO_LARGE:
-            raise MessageTooLarge(f"a body of {mutation.size_bytes} bytes exceeds the system's `body_bytes_max`")
+            raise errors.MessageTooLarge(f"a body of {mutation.size_bytes} bytes exceeds the system's `body_bytes_max`")
         self._links.heads.note(mutation.session, result.head)
         return result
 
@@ -177,9 +162,9 @@ def forgetter_id(life: int) -> str:
     return producer_id_of("operator", _FORGETTER, life)
 
 
-def _next_epoch_of_key(result: MutationResult) -> int:
+def _next_epoch_of_key(result: mutations.MutationResult) -> int:
     """Return the producer epoch in which a batch with a key must be sent again, or 0 if `result` is final."""
-    epoch, later_messages = split_number(result.last_n)
+    epoch, later_messages = mutations.split_number(result.last_n)
     if result.outcome == MutationOutcome.STALE:
         return epoch
     is_used = result.outcome in (MutationOutcome.DUPLICATE, MutationOutcome.OTHER_BODY)

@@ -11,13 +11,7 @@ from contextlib import suppress
 from operator import add
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from trilogue.actors.protocol.errors import (
-    InvalidHeaders,
-    InvalidKey,
-    InvalidSender,
-    TrilogueError,
-    UsageError,
-)
+from trilogue.actors.protocol.errors import InvalidHeaders, InvalidKey, InvalidSender, TrilogueError, UsageError
 from trilogue.actors.protocol.format.headers import BatchHeaders, Content, HeadedBody, Headers, pack_headers, pack_plain_headers
 from trilogue.actors.protocol.ids import KEY_BYTES_MAX, are_plain, check_key, check_sender, plain_text
 from trilogue.actors.protocol.limits import Limits

@@ -23,20 +23,9 @@ from msgspec import Struct
 
 from trilogue.actors.protocol.errors import ClientClosed, OutboxDiskFull, OutboxUnusable, TrilogueError, counted
 from trilogue.actors.protocol.limits import OUTBOX_DELETABLE_MAX, OUTBOX_DISK_TRIES, Limits
+from trilogue.client.outbox import parcels
 from trilogue.client.outbox.outbox import GIVEN_UP_BEFORE, OnDurable, Outbox
-from trilogue.client.outbox.parcels import (
-    MESSAGE_OVERHEAD_BYTES,
-    SIZE,
-    TICKET,
-    WIDTH,
-    Attachment,
-    Parcel,
-    PendingMessage,
-    SealedRows,
-    Stream,
-    fitting,
-    joined,
-)
+from trilogue.client.outbox.parcels import SIZE, TICKET, WIDTH, Attachment, Parcel, Stream, fitting, joined
 from trilogue.wire.batches import Batch
 
 PIGGYBACK_FLOWS_MAX: Final = 64
@@ -101,7 +90,7 @@ class FileBatch:
         self.messages = self.pending = messages
         self.size_bytes = 0
         self.attached: set[int] = set()  # The numbers that have, or had, an attachment in the file.
-        self.kept: list[tuple[Stream, SealedRows]] = []  # Failed messages that stay for the next process.
+        self.kept: list[tuple[Stream, parcels.SealedRows]] = []  # Failed messages that stay for the next process.
 
 
 class _Changes:
@@ -196,7 +185,7 @@ class FileOutbox(Outbox):
             self.streams = {}  # The lost commits may have used their next numbers.
             self._changes.has_streams = True
 
-    def _restored(self, batch: Batch) -> SealedRows:
+    def _restored(self, batch: Batch) -> parcels.SealedRows:
         """Count the messages of a saved batch, and give them tickets."""
         rows = len(batch)
         keys, headers = batch.keys or [None] * rows, batch.headers or [b""] * rows
@@ -206,10 +195,10 @@ class FileOutbox(Outbox):
         tickets = [*range(self.last_ticket + 1, self.last_ticket + 1 + rows)]
         self.last_ticket += rows
         self.messages += rows
-        self.bytes += sum(sizes) + MESSAGE_OVERHEAD_BYTES * rows
+        self.bytes += sum(sizes) + parcels.MESSAGE_OVERHEAD_BYTES * rows
         names = batch.listed(batch.sessions), batch.listed(batch.senders)
         times, ns = batch.listed(batch.sent_at_us), [*batch.numbers(batch.ns)]
-        return SealedRows(tickets, *names, times, batch.bodies, keys, headers, sizes, [None] * rows, ns)
+        return parcels.SealedRows(tickets, *names, times, batch.bodies, keys, headers, sizes, [None] * rows, ns)
 
     def belong_to(self, system: str, *, is_moving: bool) -> None:
         """Record the file's system. A move keeps the numbers of the stored messages, but not those of skips and repeats."""
@@ -300,10 +289,12 @@ class FileOutbox(Outbox):
         bytes_max = self.limits.outbox_commit_bytes_max
         self._sealed_ticket = self.last_ticket
         sizes = [*chain.from_iterable(flow.fields[SIZE::WIDTH] for flow in flows)] if self.bytes > bytes_max else []
-        if sum(sizes) + MESSAGE_OVERHEAD_BYTES * len(sizes) > bytes_max:
+        if sum(sizes) + parcels.MESSAGE_OVERHEAD_BYTES * len(sizes) > bytes_max:
             tickets = [*chain.from_iterable(flow.fields[TICKET::WIDTH] for flow in flows)]
             order = sorted(range(len(tickets)), key=tickets.__getitem__)
-            self._sealed_ticket = tickets[order[fitting(map(sizes.__getitem__, order), bytes_max, MESSAGE_OVERHEAD_BYTES) - 1]]
+            self._sealed_ticket = tickets[
+                order[fitting(map(sizes.__getitem__, order), bytes_max, parcels.MESSAGE_OVERHEAD_BYTES) - 1]
+            ]
         first_n, streams = self.last_n + 1, len(self.streams)
         for flow in flows:
             flow.seal(self._sealed_ticket)
@@ -312,7 +303,7 @@ class FileOutbox(Outbox):
             self._batches.append(batch := FileBatch(first_n, self.last_n, self.last_n + 1 - first_n))
             self._changes.batches[batch] = None
 
-    def _contents_of(self, batch: FileBatch) -> tuple[SavedBatch, SealedRows]:
+    def _contents_of(self, batch: FileBatch) -> tuple[SavedBatch, parcels.SealedRows]:
         parts = [*batch.kept]
         for flow in self.all_flows:
             for stream, parcel in flow.parcels if flow.sealed_messages else ():
@@ -406,7 +397,7 @@ class FileOutbox(Outbox):
 
     def _refuse_unsaved(self, error: TrilogueError) -> int:
         """Fail the messages that are not in the file, and all who wait for a commit. Cursors are still written if possible."""
-        unsaved: list[PendingMessage] = []
+        unsaved: list[parcels.PendingMessage] = []
         for flow in self.all_flows:
             open_rows, parts = flow.drop_after(self._saved_n)
             unsaved += [*open_rows, *(message for _, columns in parts for message in columns.messages())]
@@ -461,7 +452,7 @@ class FileOutbox(Outbox):
         self.sendable_n = min(self.sendable_n, ns[0] - 1)
         self.wake()
 
-    def keep(self, stream: Stream, columns: SealedRows) -> None:
+    def keep(self, stream: Stream, columns: parcels.SealedRows) -> None:
         columns = columns.where(ticket not in self.refusals for ticket in columns.tickets)
         for batch, _ in self._batches_of(columns.ns):
             batch.kept.append((stream, columns.numbered(batch.id, batch.last_n)))

@@ -18,6 +18,7 @@ from operator import not_
 from typing import Any, Final
 
 from trilogue import wire
+from trilogue.actors.protocol import ids
 from trilogue.actors.protocol.errors import (
     ConflictingKey,
     ConflictingRetry,
@@ -31,18 +32,7 @@ from trilogue.actors.protocol.errors import (
 )
 from trilogue.actors.protocol.format.headers import Content, HeadedBody
 from trilogue.actors.protocol.format.refusals import Code, error_of
-from trilogue.actors.protocol.ids import (
-    KEY_BYTES_MAX,
-    RESERVED,
-    SENDER_BYTES_MAX,
-    SESSION_BYTES_MAX,
-    SLOTS,
-    are_plain,
-    check_sender,
-    check_writable,
-    plain_text,
-    slot_of,
-)
+from trilogue.actors.protocol.ids import SLOTS, slot_of
 from trilogue.actors.protocol.layout import Layout
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.messages import Ack
@@ -71,7 +61,7 @@ from trilogue.client.outbox.submit_pacing import Pacer
 
 GIVEN_UP_BEFORE: Final = GivenUp("this message was given up, and that was already reported", False)
 """The entry in `refusals` for a message whose failure this or a previous process has reported."""
-_SHORT_CHARACTERS_MAX: Final = min(SESSION_BYTES_MAX, SENDER_BYTES_MAX) // 4
+_SHORT_CHARACTERS_MAX: Final = min(ids.SESSION_BYTES_MAX, ids.SENDER_BYTES_MAX) // 4
 _NAME_REFUSALS: Final = Code.FORBIDDEN, Code.INVALID_SESSION, Code.INVALID_SENDER
 _WITHOUT_RECORD: Final = *_NAME_REFUSALS, Code.OUT_OF_ORDER, Code.CONFLICTING_RETRY
 
@@ -164,7 +154,7 @@ class Outbox:
             (flow := self._only_flow) is None
             or type(session) is not str
             or type(name) is not str
-            or not (0 < len(session) <= _SHORT_CHARACTERS_MAX and session[0] != RESERVED[0] and session.isprintable())
+            or not (0 < len(session) <= _SHORT_CHARACTERS_MAX and session[0] != ids.RESERVED[0] and session.isprintable())
             or not (sender is None or (0 < len(name) <= _SHORT_CHARACTERS_MAX and name.isprintable()))
             or self.rights() is not None
         ):
@@ -289,14 +279,14 @@ class Outbox:
                     self._check_usable(session, name)
                 except TrilogueError as error:
                     raise at_position(position, error) from None
-            sessions, senders = [*map(plain_text, sessions)], senders and [*map(plain_text, senders)]
+            sessions, senders = [*map(ids.plain_text, sessions)], senders and [*map(ids.plain_text, senders)]
         return many._replace(sessions=sessions, sender=sender, senders=senders)
 
     def _are_usable(self, sessions: Sequence[Any], senders: Sequence[Any]) -> bool:
         """Return True only if `_check_usable` accepts each pair of these names. Without rights, that takes no call for each."""
-        if self._has_stopped or not are_plain(sessions, SESSION_BYTES_MAX) or RESERVED in "".join(sessions):
+        if self._has_stopped or not ids.are_plain(sessions, ids.SESSION_BYTES_MAX) or ids.RESERVED in "".join(sessions):
             return False
-        if not are_plain(senders, SENDER_BYTES_MAX) or not "".join(senders).isprintable():
+        if not ids.are_plain(senders, ids.SENDER_BYTES_MAX) or not "".join(senders).isprintable():
             return False
         if (rights := self.rights()) is None:
             return True
@@ -321,7 +311,7 @@ class Outbox:
         if self.refusal is not None or self._has_stopped or self.rights() is not None:
             self._check_usable(session, sender)
         if flow is None:
-            session = check_writable(session)
+            session = ids.check_writable(session)
             if len(self._flows_by_session) >= self.limits.lanes_max:
                 self._flows_by_session.clear()
             flow = self._flows_by_session[session] = self.flow_of(session)
@@ -341,7 +331,7 @@ class Outbox:
 
     def writer(self, session: str, sender: str | None) -> str:
         """Return the sender name if it may write to the session. This rejects a forbidden message before it is enqueued."""
-        session, name = check_writable(session), self.name(sender)
+        session, name = ids.check_writable(session), self.name(sender)
         rights = self.rights()
         if rights is not None and (refusal := rights.write_refusal(session, name)):
             raise Forbidden(refusal)
@@ -350,7 +340,7 @@ class Outbox:
     def name(self, sender: str | None) -> str:
         """Return the validated sender name, or the default for None. Raises `InvalidSender` or `UsageError`."""
         if sender is not None:
-            return check_sender(sender)
+            return ids.check_sender(sender)
         if self._sender is None:
             raise UsageError("the message has no sender: use Client(sender=NAME), or sender=NAME in the call")
         return self._sender
@@ -388,7 +378,7 @@ class Outbox:
             return False
         if wanted.messages and not self._fits(*wanted):
             return False
-        return self._fits(1, self._body_bytes_max + KEY_BYTES_MAX) or not self.messages
+        return self._fits(1, self._body_bytes_max + ids.KEY_BYTES_MAX) or not self.messages
 
     @property
     def is_half_empty(self) -> bool:

@@ -19,15 +19,9 @@ from typing import Any, Final, NamedTuple, cast
 from msgspec import msgpack
 
 from trilogue import wire
+from trilogue.actors.protocol.delivery import pattern_pages
 from trilogue.actors.protocol.delivery.pattern_changes import ChangePosition
-from trilogue.actors.protocol.delivery.pattern_pages import (
-    FILTER_CHARACTERS_MAX,
-    PATTERNS_MAX,
-    Filters,
-    LogPosition,
-    PageQuery,
-    is_large,
-)
+from trilogue.actors.protocol.delivery.pattern_pages import FILTER_CHARACTERS_MAX, PATTERNS_MAX, Filters, LogPosition, PageQuery
 from trilogue.actors.protocol.errors import InvalidSession, ProtocolError
 from trilogue.actors.protocol.format.marks import NO_MARK, Mark
 from trilogue.actors.protocol.globs import literal_parts
@@ -282,7 +276,7 @@ def sources_in(links: Links, bulk: BulkReader, layout: Layout, filters: Filters,
 
 def _by_log(patterns: Sequence[str], layout: Layout) -> Mapping[int, Sequence[str]]:
     """Return a filter for each log. Every request repeats it, so a large one loses the names that belong to other logs."""
-    if not is_large(patterns):
+    if not pattern_pages.is_large(patterns):
         return dict.fromkeys(layout.logs, patterns)
     found: dict[int, list[str]] = {log: [] for log in layout.logs}
     for pattern in patterns:

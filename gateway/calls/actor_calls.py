@@ -55,26 +55,14 @@ from trilogue.commits.calls.readable import result_json
 from trilogue.durable.catalogue.arguments import encode_json, encode_texts
 from trilogue.durable.catalogue.entries import Catalogue, ClassDescription, NotInCatalogue, read_catalogue
 from trilogue.durable.catalogue.schema_check import MayBeSlow
-from trilogue.gateway import traces
+from trilogue.gateway import responses, traces
 from trilogue.gateway.auth.authentication import AdmittedRequest
 from trilogue.gateway.calls import openapi
 from trilogue.gateway.calls.call_rights import check_may_see, origin_of, shown_to
 from trilogue.gateway.console.access import may_read_commits
 from trilogue.gateway.heavy_work import INLINE_S_MAX, HeavyWork
 from trilogue.gateway.proxies import root_path_of
-from trilogue.gateway.responses import (
-    JSON,
-    NO_STORE,
-    RETRY_SOON,
-    BadRequest,
-    HttpResponse,
-    ProblemType,
-    idempotency_key_of,
-    json_response,
-    parsing_s,
-    problem,
-    query_of,
-)
+from trilogue.gateway.responses import RETRY_SOON, BadRequest, HttpResponse, ProblemType, json_response, problem
 from trilogue.values.class_changes.classes import name_of
 
 logger = logging.getLogger(__name__)
@@ -123,7 +111,7 @@ class ActorRoutes:
         request = admitted.request
         rights = admitted.rights
         target = target_of(admitted, "actor/CLASS/ID/METHOD")
-        pairs = query_of(request)
+        pairs = responses.query_of(request)
         if b"message-headers" in request.headers:
             raise BadRequest(400, "a call cannot have Message-Headers: pass the values as arguments")
         is_one_way = request.method == "POST" and _is_one_way(pairs)
@@ -139,7 +127,7 @@ class ActorRoutes:
                 raise BadRequest(400, f"{target.last} is read-only, so a one-way call would have no effect")
             waiting = self._caller.query(group, session, body, self._timeout_s(admitted, wait_s), rights.name)
             return await self._responded(self._result(admitted, group, session, waiting), partial(_timed_out, None))
-        key = idempotency_key_of(request)
+        key = responses.idempotency_key_of(request)
         if is_one_way or (is_async and not wait_s):
             return await self._responded(self._store(admitted, target, group, body, key, is_one_way))
         waiting = self._caller.call(group, session, body, key, self._timeout_s(admitted, wait_s), rights.name)
@@ -288,7 +276,7 @@ class ActorRoutes:
                 if is_slow
                 else result_json(outcome)
             )
-            return HttpResponse(200, [(b"content-type", JSON.encode()), NO_STORE], body)
+            return HttpResponse(200, [(b"content-type", responses.JSON.encode()), responses.NO_STORE], body)
         if not (sees_all := await self.may_read_commits(admitted, group, session)):
             failure = failure_in(for_restricted(outcome)) or failure
         error: dict[str, object] = {"type": failure.type_name, "message": failure.message}
@@ -376,7 +364,7 @@ async def _checked(
         raise BadRequest(400, "a GET has its arguments in the query: use POST for a body")
     else:
         encode = partial(encode_texts, described, target.last, pairs)
-    estimate_s = CHECK_PARSINGS * parsing_s(request.body or "".join([text for _, text in pairs]).encode())
+    estimate_s = CHECK_PARSINGS * responses.parsing_s(request.body or "".join([text for _, text in pairs]).encode())
     if estimate_s <= INLINE_S_MAX:
         with contextlib.suppress(MayBeSlow):
             return described, await work.run(admitted, estimate_s, encode, True)

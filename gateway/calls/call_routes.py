@@ -22,21 +22,13 @@ from trilogue.commits.calls.call_messages import check_name
 from trilogue.commits.long_calls import SIGNALS_BYTES_MAX, STOP
 from trilogue.durable.catalogue import exact_json
 from trilogue.durable.catalogue.entries import Catalogue
+from trilogue.gateway import responses
 from trilogue.gateway.auth.authentication import AdmittedRequest
 from trilogue.gateway.calls import call_events
 from trilogue.gateway.calls.actor_calls import CHECK_PARSINGS, ActorRoutes, seq_of, target_of
 from trilogue.gateway.calls.call_rights import check_may_signal, origin_of
 from trilogue.gateway.heavy_work import HeavyWork
-from trilogue.gateway.responses import (
-    RETRY_SOON,
-    BadRequest,
-    HttpResponse,
-    idempotency_key_of,
-    json_response,
-    parsing_s,
-    problem,
-    query_of,
-)
+from trilogue.gateway.responses import BadRequest, HttpResponse, json_response
 
 logger = logging.getLogger(__name__)
 
@@ -88,15 +80,15 @@ class CallRoutes:
         try:
             return await (self._cancel(admitted, call) if name == STOP else self._signal(admitted, call, name))
         except Overloaded as error:
-            return problem(429, f"nothing was stored: {error}", RETRY_SOON)
+            return responses.problem(429, f"nothing was stored: {error}", responses.RETRY_SOON)
         except (Unavailable, ClientClosed) as error:
             logger.warning("a stop or a signal has failed: %s", error)  # The error may contain internal addresses.
             cause = full_disk_in(str(error)) or "the system does not answer"
             advice = "repeat it" if name == STOP else "repeat it only with the same Idempotency-Key"
-            return problem(503, f"{cause}. The request may still take effect: {advice}", RETRY_SOON)
+            return responses.problem(503, f"{cause}. The request may still take effect: {advice}", responses.RETRY_SOON)
 
     async def _cancel(self, admitted: AdmittedRequest, call: CallAddress) -> HttpResponse:
-        pairs = query_of(admitted.request, ["running"])
+        pairs = responses.query_of(admitted.request, ["running"])
         if pairs not in ([], [("running", "true")], [("running", "false")]):
             raise BadRequest(400, "running must be true or false")
         if admitted.request.body.strip() not in (b"", b"{}", b"null"):
@@ -111,8 +103,8 @@ class CallRoutes:
             raise BadRequest(400, "a signal has no query: send its value as the body")
         if len(request.body) > SIGNALS_BYTES_MAX:
             raise BadRequest(413, f"a signal has {SIGNALS_BYTES_MAX // 2:,} bytes at most: store the value in a session")
-        key = idempotency_key_of(request) or secrets.token_hex()
-        value = await self._work.run(admitted, CHECK_PARSINGS * parsing_s(request.body), _value_of, request.body)
+        key = responses.idempotency_key_of(request) or secrets.token_hex()
+        value = await self._work.run(admitted, CHECK_PARSINGS * responses.parsing_s(request.body), _value_of, request.body)
         group, is_queued = await self._authorize(admitted, call, name)
         key = repr((admitted.rights.name, key))
         is_restricted = not admitted.rights.may("trim")(call.session)

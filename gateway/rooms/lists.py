@@ -19,20 +19,10 @@ from trilogue.client.rooms import (
     rooms_in,
     unread_counts_in,
 )
+from trilogue.gateway import responses
 from trilogue.gateway.auth.access import READ_PART, is_call
 from trilogue.gateway.auth.authentication import AdmittedRequest
-from trilogue.gateway.responses import (
-    JSON,
-    NO_STORE,
-    BadRequest,
-    HttpResponse,
-    flag_of,
-    json_of,
-    json_response,
-    query_of,
-    value_of,
-    whole_number,
-)
+from trilogue.gateway.responses import BadRequest, HttpResponse, json_of, json_response
 from trilogue.gateway.sync import events
 
 PAGE_MEMBERS_MAX: Final = 1_000
@@ -47,7 +37,7 @@ class ListRoutes:
         self._class_names = class_names
 
     async def unread_counts(self, call: AdmittedRequest) -> HttpResponse:
-        sessions = [value for _, value in query_of(call.request, ["session"])]
+        sessions = [value for _, value in responses.query_of(call.request, ["session"])]
         if len(sessions) > 1:
             raise BadRequest(400, "give one session, or none to get all rooms")
         counts, messages = await unread_counts_in(self._parts, await self._scope(call), sessions[0] if sessions else None)
@@ -55,10 +45,10 @@ class ListRoutes:
         return json_response({room: count._asdict() for room, count in counts.items() if call.access.may(READ_PART, room)})
 
     async def rooms(self, call: AdmittedRequest) -> HttpResponse:
-        query = dict(query_of(call.request, ["after", "limit", "hidden"]))
-        limit = whole_number("limit", query.get("limit", "50").encode(), PAGE_ROOMS_MAX, 1)
+        query = dict(responses.query_of(call.request, ["after", "limit", "hidden"]))
+        limit = responses.whole_number("limit", query.get("limit", "50").encode(), PAGE_ROOMS_MAX, 1)
         scope, lasts = await self._scope(call), dict[str, bytes]()
-        page, sessions = await rooms_in(self._parts, scope, query.get("after", ""), limit, flag_of(query, "hidden"))
+        page, sessions = await rooms_in(self._parts, scope, query.get("after", ""), limit, responses.flag_of(query, "hidden"))
 
         async def encode_last(room: RoomSummary) -> None:
             if room.last is not None and not is_call(room.last):
@@ -74,25 +64,25 @@ class ListRoutes:
                 rows.append(
                     b'%b,"last":%b}' % (json_of(fields)[:-1], lasts.get(room.session, b"null") if is_visible else b"null")
                 )
-        return HttpResponse(200, [(b"content-type", JSON.encode()), NO_STORE], b"[%b]" % b",".join(rows))
+        return HttpResponse(200, [(b"content-type", responses.JSON.encode()), responses.NO_STORE], b"[%b]" % b",".join(rows))
 
     async def set_room(self, call: AdmittedRequest) -> HttpResponse:
         request = call.request
         await call.access.require(READ_PART, [request.name])
-        query_of(request, ())
-        settings = value_of(request.body) if len(request.body) <= SETTINGS_BYTES_MAX else None
+        responses.query_of(request, ())
+        settings = responses.value_of(request.body) if len(request.body) <= SETTINGS_BYTES_MAX else None
         if not isinstance(settings, dict) or not settings.keys() <= {"muted", "hidden"}:
             raise BadRequest(400, 'send an object such as {"muted": true, "hidden": false}')
         await self._parts.positions.set_room(call.rights.name, request.name, settings.get("muted"), settings.get("hidden"))
         return HttpResponse(204)
 
     async def members(self, call: AdmittedRequest) -> HttpResponse:
-        session, query = check_session(call.request.name), dict(query_of(call.request, ["after", "limit", "joined"]))
-        limit = whole_number("limit", query.get("limit", "100").encode(), PAGE_MEMBERS_MAX, 1)
+        session, query = check_session(call.request.name), dict(responses.query_of(call.request, ["after", "limit", "joined"]))
+        limit = responses.whole_number("limit", query.get("limit", "100").encode(), PAGE_MEMBERS_MAX, 1)
         await call.access.refresh()
         if not call.access.may_list(session):
             raise BadRequest(403, f"{call.rights.name} must be able to read and write {session!r} to list its members")
-        joined = flag_of(query, "joined") and call.access.may_see_joined(session)
+        joined = responses.flag_of(query, "joined") and call.access.may_see_joined(session)
         grants = await names_of(self._parts.links, session, query.get("after", ""), limit, joined)
         self._charge(call, len(grants), 0)
         sees_muted = call.access.may_grant(session)

@@ -12,27 +12,10 @@ import re
 from typing import Any, Final
 
 from trilogue.actors.protocol.limits import Limits
-from trilogue.actors.protocol.sequencing.mutations import (
-    APPEND,
-    BATCH_MESSAGES_MAX,
-    Mutation,
-    MutationOutcome,
-    MutationResult,
-    check_batch,
-    producer_of_key,
-)
-from trilogue.gateway.responses import (
-    JSON,
-    BadRequest,
-    HttpResponse,
-    ProblemType,
-    Request,
-    idempotency_key_of,
-    json_response,
-    problem,
-    query_of,
-    value_of,
-)
+from trilogue.actors.protocol.sequencing import mutations
+from trilogue.actors.protocol.sequencing.mutations import Mutation, MutationOutcome, MutationResult
+from trilogue.gateway import responses
+from trilogue.gateway.responses import BadRequest, HttpResponse, ProblemType, Request, problem
 from trilogue.gateway.sessions import streams
 
 _NOT_FOR_BATCHES: Final = {
@@ -51,25 +34,25 @@ def batch_of(request: Request, limits: Limits) -> tuple[Mutation, str]:
     headers = request.headers
     for name in _NOT_FOR_BATCHES.keys() & headers.keys():
         raise BadRequest(400, _NOT_FOR_BATCHES[name])
-    if streams.content_type_of(headers.get(b"content-type", b"")) != JSON:
+    if streams.content_type_of(headers.get(b"content-type", b"")) != responses.JSON:
         raise BadRequest(415, "a batch is sent as application/json: give the type of its messages as ?type=…")
-    elements = value_of(request.body)
-    if type(elements) is not list or not 0 < len(elements) <= BATCH_MESSAGES_MAX:
-        raise BadRequest(400, f"a batch is a JSON array of 1 to {BATCH_MESSAGES_MAX} elements, one for each message")
-    if (sent_type := dict(query_of(request, ["type"])).get("type")) is None:
-        kind, bodies = JSON, _element_texts(request.body.decode(), len(elements))
-    elif (kind := streams.content_type_of(sent_type.encode())) == JSON:
+    elements = responses.value_of(request.body)
+    if type(elements) is not list or not 0 < len(elements) <= mutations.BATCH_MESSAGES_MAX:
+        raise BadRequest(400, f"a batch is a JSON array of 1 to {mutations.BATCH_MESSAGES_MAX} elements, one for each message")
+    if (sent_type := dict(responses.query_of(request, ["type"])).get("type")) is None:
+        kind, bodies = responses.JSON, _element_texts(request.body.decode(), len(elements))
+    elif (kind := streams.content_type_of(sent_type.encode())) == responses.JSON:
         raise BadRequest(400, "JSON messages are the array's elements themselves: leave ?type= out")
     else:
         bodies = [_from_base64(element, number) for number, element in enumerate(elements, 1)]
     packed_headers = streams.message_headers(headers)
     batch = [(body, packed_headers) for body in bodies]
-    mutation = check_batch(
-        Mutation(request.name, APPEND, content_type=kind, if_head=streams.if_head_of(headers), batch=batch), limits
+    mutation = mutations.check_batch(
+        Mutation(request.name, mutations.APPEND, content_type=kind, if_head=streams.if_head_of(headers), batch=batch), limits
     )
-    if (key := idempotency_key_of(request)) is None:
+    if (key := responses.idempotency_key_of(request)) is None:
         return mutation, ""
-    return mutation._replace(n=1), producer_of_key(key)
+    return mutation._replace(n=1), mutations.producer_of_key(key)
 
 
 def _element_texts(array: str, count: int) -> list[bytes]:
@@ -96,5 +79,5 @@ def stored(mutation: Mutation, result: MutationResult) -> HttpResponse:
     if result.outcome > MutationOutcome.DUPLICATE:
         return streams.changed(mutation._replace(n=0), result)
     last_seq, is_duplicate = result.seq + len(mutation.batch) - 1, result.outcome == MutationOutcome.DUPLICATE
-    response = json_response({"first_seq": result.seq, "last_seq": last_seq, "duplicate": is_duplicate})
+    response = responses.json_response({"first_seq": result.seq, "last_seq": last_seq, "duplicate": is_duplicate})
     return response._replace(headers=[*response.headers, (b"stream-next-offset", streams.offset_of(last_seq))])

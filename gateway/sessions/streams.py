@@ -30,51 +30,19 @@ from typing import Final, NamedTuple
 from urllib.parse import parse_qsl
 from zlib import crc32
 
+from trilogue.actors.protocol import provenance
 from trilogue.actors.protocol.errors import InvalidHeaders
 from trilogue.actors.protocol.format.body_forms import BodyForm
 from trilogue.actors.protocol.format.headers import CLIENT_HEADER, pack_headers
 from trilogue.actors.protocol.ids import EPOCH_NUMBERS
 from trilogue.actors.protocol.limits import CONTENT_TYPE_BYTES_MAX, Limits
 from trilogue.actors.protocol.messages import Edit, Message
-from trilogue.actors.protocol.provenance import (
-    form_of,
-    form_of_message,
-    shown_time_us,
-    values_of,
-)
-from trilogue.actors.protocol.sequencing.mutations import (
-    ANY,
-    APPEND,
-    CREATE,
-    DELETE,
-    EPOCH_MAX,
-    REPLACE,
-    Mutation,
-    MutationOutcome,
-    MutationResult,
-    number_of,
-    split_number,
-    types_match,
-)
+from trilogue.actors.protocol.provenance import form_of, values_of
+from trilogue.actors.protocol.sequencing import mutations
+from trilogue.actors.protocol.sequencing.mutations import APPEND, DELETE, EPOCH_MAX, REPLACE, MutationOutcome, number_of
 from trilogue.cluster.config.quantities import parse_time
-from trilogue.gateway.responses import (
-    JSON,
-    NO_STORE,
-    NUMBER,
-    BadRequest,
-    Header,
-    HttpResponse,
-    ProblemType,
-    Request,
-    flag_of,
-    idempotency_key_of,
-    json_of,
-    parsing_s,
-    problem,
-    query_of,
-    value_of,
-    whole_number,
-)
+from trilogue.gateway import responses
+from trilogue.gateway.responses import NO_STORE, BadRequest, HttpResponse, ProblemType, parsing_s, problem, whole_number
 from trilogue.gateway.sessions.message_json import needs_text
 
 BYTES: Final = "application/octet-stream"
@@ -131,7 +99,7 @@ def for_producer(response: HttpResponse) -> HttpResponse:
     """Turn a permission error (403) into a 400 for a request with a Producer-Id."""
     if response.status != 403 or b"producer-epoch" in dict(response.headers):
         return response
-    return problem(400, f"forbidden: {value_of(response.body)['detail']}", kind=ProblemType.FORBIDDEN)
+    return problem(400, f"forbidden: {responses.value_of(response.body)['detail']}", kind=ProblemType.FORBIDDEN)
 
 
 def offset_of(seq: int) -> bytes:
@@ -141,29 +109,29 @@ def offset_of(seq: int) -> bytes:
 # ---------------------------------------------------------------------- writing
 
 
-def change_of(request: Request) -> tuple[Mutation, str]:
+def change_of(request: responses.Request) -> tuple[mutations.Mutation, str]:
     """Parse a PUT, POST or DELETE of a session into (mutation, producer id or ""). Raises `BadRequest`."""
     method, session, _, headers, raw = request
-    query = query_of(request, ["forget"] if method == "DELETE" else ())
+    query = responses.query_of(request, ["forget"] if method == "DELETE" else ())
     for name in NOT_BUILT.keys() & headers.keys():
         raise BadRequest(*NOT_BUILT[name], kind=ProblemType.NOT_SUPPORTED)
     closes = headers.get(b"stream-closed", b"").lower() == b"true"
     if_head = if_head_of(headers)
     if method == "DELETE":
-        if query and (query != [("forget", "true")] or if_head != ANY):
+        if query and (query != [("forget", "true")] or if_head != mutations.ANY):
             raise BadRequest(400, "forget must be true, and must not be combined with If-Match")
-        return Mutation(session, DELETE, if_head=if_head), FORGETS if query else ""
+        return mutations.Mutation(session, DELETE, if_head=if_head), FORGETS if query else ""
     if method == "PUT":
         kind = content_type_of(headers[b"content-type"]) if b"content-type" in headers else BYTES
         body = (raw and _stored(kind, raw)) or None
         packed = message_headers(headers, has_message=body is not None)
-        return Mutation(session, CREATE, body=body, content_type=kind, closes=closes, headers=packed), ""
+        return mutations.Mutation(session, mutations.CREATE, body=body, content_type=kind, closes=closes, headers=packed), ""
     kind, body = _message(request) if raw or not closes else ("", None)
     producer, n = _producer(headers)
-    if not producer and body is not None and (key := idempotency_key_of(request)) is not None:
+    if not producer and body is not None and (key := responses.idempotency_key_of(request)) is not None:
         producer, n = _KEY_PRODUCER + key, 1
     packed = message_headers(headers, has_message=body is not None)
-    return Mutation(session, APPEND, "", n, 0, body, kind, closes, ANY, if_head, headers=packed), producer
+    return mutations.Mutation(session, APPEND, "", n, 0, body, kind, closes, mutations.ANY, if_head, headers=packed), producer
 
 
 def message_headers(headers: dict[bytes, bytes], *, has_message: bool = True) -> bytes:
@@ -172,7 +140,7 @@ def message_headers(headers: dict[bytes, bytes], *, has_message: bool = True) ->
     if text is not None and not has_message:
         raise BadRequest(400, "Message-Headers needs a new message: leave it out")
     try:
-        own = {} if text is None else value_of(text)
+        own = {} if text is None else responses.value_of(text)
     except BadRequest:
         own = None
     if type(own) is not dict:
@@ -185,16 +153,16 @@ def message_headers(headers: dict[bytes, bytes], *, has_message: bool = True) ->
         raise BadRequest(400, f"Message-Headers: {error}") from None
 
 
-def edit_of(request: Request) -> Mutation:
+def edit_of(request: responses.Request) -> mutations.Mutation:
     """Parse a PUT or DELETE of SESSION/SEQ into a mutation. Raises `BadRequest`."""
     if b"if-match" in request.headers:
         raise BadRequest(400, "an edit cannot be conditional: leave If-Match out")
     message_headers(request.headers, has_message=False)
-    if (form := dict(query_of(request, ["form"])).get("form")) not in (None, "value"):
+    if (form := dict(responses.query_of(request, ["form"])).get("form")) not in (None, "value"):
         raise BadRequest(400, "form must be value, or left out")
     session, _, seq = request.name.rpartition("/")
     kind, body = _message(request) if request.method == "PUT" else ("", None)
-    edit = Mutation(
+    edit = mutations.Mutation(
         session, REPLACE, body=body, content_type=kind, seq=whole_number("the seq", seq.lstrip("0").encode(), 2**53)
     )
     if body is None:
@@ -202,7 +170,7 @@ def edit_of(request: Request) -> Mutation:
     return edit._replace(form=BodyForm.VALUE if form else BodyForm.POSTED)
 
 
-def _message(request: Request) -> tuple[str, bytes]:
+def _message(request: responses.Request) -> tuple[str, bytes]:
     if not request.body:
         raise BadRequest(400, "the body is empty: send a message")
     kind = content_type_of(request.headers.get(b"content-type", b""))
@@ -217,7 +185,7 @@ def content_type_of(header: bytes) -> str:
     kind = header.partition(b";")[0].strip()
     if not _TYPE.fullmatch(kind):
         raise BadRequest(400, "give a Content-Type, such as application/json")
-    if kind != JSON.encode() and (charset := _CHARSET.search(header)):
+    if kind != responses.JSON.encode() and (charset := _CHARSET.search(header)):
         kind += b"; charset=" + charset[1].replace(b"utf8", b"utf-8")
     if len(kind) > CONTENT_TYPE_BYTES_MAX:
         raise BadRequest(400, f"a Content-Type with its charset must have {CONTENT_TYPE_BYTES_MAX} characters at most")
@@ -226,7 +194,7 @@ def content_type_of(header: bytes) -> str:
 
 def fits_type(sent: str, stored: str) -> bool:
     """Return whether a body of type `sent` may be appended to a session of type `stored`."""
-    if types_match(sent, stored):
+    if mutations.types_match(sent, stored):
         return True
     sent_codec, stored_codec = _codec_of(sent), _codec_of(stored)
     is_compatible = sent_codec == stored_codec != "" or (sent_codec, stored_codec) == ("ascii", "utf-8")
@@ -250,9 +218,9 @@ def text_of(body: bytes, kind: str) -> str:
 
 
 def _stored(kind: str, body: bytes) -> bytes:
-    if kind != JSON:
+    if kind != responses.JSON:
         return body
-    return body.strip()[1:-1].strip() if type(value_of(body)) is list else body.strip()
+    return body.strip()[1:-1].strip() if type(responses.value_of(body)) is list else body.strip()
 
 
 def _producer(headers: dict[bytes, bytes]) -> tuple[str, int]:
@@ -270,13 +238,13 @@ def _producer(headers: dict[bytes, bytes]) -> tuple[str, int]:
 def if_head_of(headers: dict[bytes, bytes]) -> int:
     """Return the last seq that a request's If-Match expects, or `ANY`. Raises `BadRequest`."""
     if (tag := headers.get(b"if-match")) is None:
-        return ANY
+        return mutations.ANY
     if not (found := _OFFSET.fullmatch(tag.strip(b'"').decode("latin-1"))):
         raise BadRequest(400, "If-Match takes the Stream-Next-Offset of an earlier response")
     return int(found[1])
 
 
-def changed(mutation: Mutation, result: MutationResult, producer: str = "") -> HttpResponse:
+def changed(mutation: mutations.Mutation, result: mutations.MutationResult, producer: str = "") -> HttpResponse:
     """Return the HTTP response to a mutation. If the mutation wrote a message, the response's offset points just after it."""
     outcome, properties = result.outcome, result.properties
     if producer.startswith(_KEY_PRODUCER):
@@ -294,16 +262,16 @@ def changed(mutation: Mutation, result: MutationResult, producer: str = "") -> H
         return HttpResponse(204, headers)
     if outcome > MutationOutcome.DUPLICATE:
         return _refused(mutation, result, headers)
-    if mutation.action == CREATE:
+    if mutation.action == mutations.CREATE:
         return HttpResponse(201, [*headers, (b"content-type", mutation.content_type.encode())])
     if mutation.n:
-        epoch, count = split_number(result.last_n)
+        epoch, count = mutations.split_number(result.last_n)
         headers += (b"producer-epoch", b"%d" % epoch), (b"producer-seq", b"%d" % count)
     return HttpResponse(200 if mutation.n and result.seq and not outcome else 204, headers if mutation.action == APPEND else ())
 
 
-def _refused(mutation: Mutation, result: MutationResult, headers: list[Header]) -> HttpResponse:
-    (epoch, count), (last_epoch, last_count) = split_number(mutation.n), split_number(result.last_n)
+def _refused(mutation: mutations.Mutation, result: mutations.MutationResult, headers: list[responses.Header]) -> HttpResponse:
+    (epoch, count), (last_epoch, last_count) = mutations.split_number(mutation.n), mutations.split_number(result.last_n)
     if mutation.n:
         expected = last_count + 1 if result.outcome == MutationOutcome.OTHER_BODY else count
         headers = [*headers, (b"producer-expected-seq", b"%d" % expected)]
@@ -329,7 +297,7 @@ def _refused(mutation: Mutation, result: MutationResult, headers: list[Header]) 
             return problem(409, "the session is closed: write to another one", *headers, kind=ProblemType.SESSION_CLOSED)
         case MutationOutcome.OVERTAKEN:
             return problem(412, "another write came first: read the new messages, then decide again", *headers)
-    if mutation.action != CREATE and result.outcome == MutationOutcome.OTHER_TYPE:
+    if mutation.action != mutations.CREATE and result.outcome == MutationOutcome.OTHER_TYPE:
         kinds = f"the Content-Type {_kind(result, '')}, and this one has {mutation.content_type}"
         return problem(409, f"this session takes only messages with {kinds}: write to another session", *headers)
     state = "closed" if result.properties.closed else "open"
@@ -361,7 +329,7 @@ class StreamReadQuery(NamedTuple):
 class StreamPage(NamedTuple):
     """A page of `messages` ending at seq `upto`. `state` is the session's state just before the page was read."""
 
-    state: MutationResult
+    state: mutations.MutationResult
     upto: int
     messages: Sequence[Message] = ()
     has_older: bool = False  # Only a read backwards tells.
@@ -372,11 +340,11 @@ class StreamPage(NamedTuple):
         return self.state.properties.closed and self.upto >= self.state.head
 
 
-def read_query_of(request: Request, limits: Limits) -> StreamReadQuery:
+def read_query_of(request: responses.Request, limits: Limits) -> StreamReadQuery:
     """Parse the query of a GET. Raises `BadRequest`."""
-    pairs = query_of(request)
+    pairs = responses.query_of(request)
     if not _has_only_ignored({name for name, _ in pairs}):
-        query_of(request, (*_PROTOCOL_PARAMETERS, *_OWN_PARAMETERS))
+        responses.query_of(request, (*_PROTOCOL_PARAMETERS, *_OWN_PARAMETERS))
     params, offsets = dict(pairs), [value for name, value in pairs if name == "offset"]
     live = params.get("live", "")
     view = params.get("view", "")
@@ -386,7 +354,7 @@ def read_query_of(request: Request, limits: Limits) -> StreamReadQuery:
     if len(offsets) > 1 or (live and not offsets and "since" not in params):
         raise BadRequest(400, "give one offset: -1 for all messages, now for new ones")
     offset = params.get("offset", "-1")
-    cursor_number = int(cursor) if NUMBER.fullmatch(cursor) else 0
+    cursor_number = int(cursor) if responses.NUMBER.fullmatch(cursor) else 0
     resumed_restore = cursor_number // CURSORS_PER_RESTORE if cursor_number else None
     if live == "sse" and b"last-event-id" in request.headers:
         event_offset, _, number = request.headers[b"last-event-id"].partition(b"-r")
@@ -419,7 +387,7 @@ def read_query_of(request: Request, limits: Limits) -> StreamReadQuery:
         revision,
         since,
         resumed_restore,
-        is_since_joining=flag_of(params, "joined"),
+        is_since_joining=responses.flag_of(params, "joined"),
         before=before,
     )
 
@@ -472,7 +440,7 @@ def counts_seqs(query: bytes, headers: dict[bytes, bytes]) -> bool:
     return any(views) or b'"%b"' % CLIENT_HEADER.encode() in headers.get(b"message-headers", b"")
 
 
-def check_condition(request: Request, restore: int) -> None:
+def check_condition(request: responses.Request, restore: int) -> None:
     """Raise `BadRequest` if the request's If-Match predates the restore."""
     if (tag := request.headers.get(b"if-match")) and tag.strip(b'"')[len(offset_of(0)) :] != suffix_of(restore):
         raise BadRequest(412, "the system was restored from a backup since this offset was read: take the offset of a HEAD")
@@ -492,7 +460,7 @@ def cursor_of(query: StreamReadQuery, now_s: float, chance: float) -> int:
     return now if query.cursor < now else query.cursor + 1 + int(chance * CURSOR_JUMP_MAX)
 
 
-def missing(state: MutationResult) -> HttpResponse:
+def missing(state: mutations.MutationResult) -> HttpResponse:
     """Return the 404 response for a session. That of a deleted one says where the deleted messages end."""
     if not state.properties.was_deleted:
         return problem(404, "there is no such session: PUT creates it")
@@ -510,72 +478,72 @@ def gone(first_available: int) -> HttpResponse:
     )
 
 
-def _kind(state: MutationResult, view: str) -> str:
-    return JSON if view else state.properties.content_type or BYTES
+def _kind(state: mutations.MutationResult, view: str) -> str:
+    return responses.JSON if view else state.properties.content_type or BYTES
 
 
 def _is_text(kind: str) -> bool:
-    return kind == JSON or kind.startswith("text/")
+    return kind == responses.JSON or kind.startswith("text/")
 
 
 def _values(message: Message) -> bytes:
     try:
-        is_json = not message.body or values_of(message.body.decode(), form_of_message(message)) is not None
+        is_json = not message.body or values_of(message.body.decode(), provenance.form_of_message(message)) is not None
     except UnicodeDecodeError:
         is_json = False
-    return message.body if is_json else json_of(message.body.decode(errors="replace"))
+    return message.body if is_json else responses.json_of(message.body.decode(errors="replace"))
 
 
 def _content(kind: str, body: bytes, form: BodyForm, *, is_edit: bool) -> bytes:
     """Encode a message's "values", "text" and "base64" fields for a JSON view (``message_json``)."""
     if not body:
         return b'"values":[]'
-    if kind not in (JSON, "") and _is_text(kind):
-        return b'"values":[%b]' % json_of(text_of(body, kind))
+    if kind not in (responses.JSON, "") and _is_text(kind):
+        return b'"values":[%b]' % responses.json_of(text_of(body, kind))
     try:
-        text = body.decode() if kind in (JSON, "") else None
+        text = body.decode() if kind in (responses.JSON, "") else None
     except UnicodeDecodeError:
         text = None
     if text is None:
-        replaced = json_of(body.decode(errors="replace")) if kind == JSON else b""
+        replaced = responses.json_of(body.decode(errors="replace")) if kind == responses.JSON else b""
         return b'"values":[%b],"base64":"%b"' % (replaced, base64.b64encode(body))
     if (values := values_of(text, form)) is not None:
         if not needs_text(text, values, form):
             return b'"values":[%b]' % body
         is_verbatim = is_edit and form != BodyForm.UNKNOWN and len(values) == 1 and type(values[0]) is str
-        return b'"values":[%b],"text":%b%b' % (body, json_of(text), b',"verbatim":true' if is_verbatim else b"")
+        return b'"values":[%b],"text":%b%b' % (body, responses.json_of(text), b',"verbatim":true' if is_verbatim else b"")
     if not kind and (body.isspace() or _CONTROL_BYTE.search(body)):  # It may be text, or bytes that happen to decode.
-        return b'"base64":"%b","values":[%b]' % (base64.b64encode(body), json_of(text))
-    return b'"values":[%b]' % json_of(text)
+        return b'"base64":"%b","values":[%b]' % (base64.b64encode(body), responses.json_of(text))
+    return b'"values":[%b]' % responses.json_of(text)
 
 
 def _message_json(kind: str, message: Message) -> bytes:
-    at, sent_at, headers = message.stored_at_us // 1000, shown_time_us(message) // 1000, message.headers
+    at, sent_at, headers = message.stored_at_us // 1000, provenance.shown_time_us(message) // 1000, message.headers
     more = b'"sent_at":%d,' % sent_at if sent_at != at else b""
     if headers:
-        more += b'"headers":%b,' % json_of(headers)
+        more += b'"headers":%b,' % responses.json_of(headers)
     if message.edit:
         more += b'"edit":"%b",' % message.edit.encode()
-    form = form_of_message(message)
+    form = provenance.form_of_message(message)
     if CLIENT_HEADER in headers and not message.edit and form in (BodyForm.POSTED, BodyForm.UNKNOWN):
         form = BodyForm.VALUE
     content = _content(kind, message.body, form, is_edit=bool(message.edit))
-    return b'{"seq":%d,"sender":%b,"at":%d,%b%b}' % (message.seq, json_of(message.sender), at, more, content)
+    return b'{"seq":%d,"sender":%b,"at":%d,%b%b}' % (message.seq, responses.json_of(message.sender), at, more, content)
 
 
 def body_of(page: StreamPage, view: str) -> bytes:
     kind, messages = page.state.properties.content_type, page.messages
     if view:
         return b"[%b]" % b",".join([_message_json(kind, one) for one in messages])
-    if kind == JSON:
+    if kind == responses.JSON:
         return b"[%b]" % b",".join(filter(None, map(_values, messages)))
     return b"".join(one.body for one in messages)
 
 
-def encoding_s(state: MutationResult, bodies: Iterable[bytes], view: str, *, is_event: bool = False) -> float:
+def encoding_s(state: mutations.MutationResult, bodies: Iterable[bytes], view: str, *, is_event: bool = False) -> float:
     """Estimate the longest time to encode these bodies for a response or an event (``heavy_work``)."""
     kind = state.properties.content_type
-    if kind == JSON or (view and not kind):
+    if kind == responses.JSON or (view and not kind):
         return sum(parsing_s(body) + _MESSAGE_S for body in bodies)
     if not (view or is_event):
         return 0.0
@@ -583,12 +551,12 @@ def encoding_s(state: MutationResult, bodies: Iterable[bytes], view: str, *, is_
     return sum(len(body) * byte_s + _MESSAGE_S for body in bodies)
 
 
-def change_s(request: Request) -> float:
+def change_s(request: responses.Request) -> float:
     """Estimate the longest time that `change_of` or `edit_of` takes."""
-    return parsing_s(request.body) if JSON.encode() in request.headers.get(b"content-type", b"").lower() else 0.0
+    return parsing_s(request.body) if responses.JSON.encode() in request.headers.get(b"content-type", b"").lower() else 0.0
 
 
-def _offset_headers(page: StreamPage) -> list[Header]:
+def _offset_headers(page: StreamPage) -> list[responses.Header]:
     headers = [(b"stream-next-offset", offset_of(page.upto)), (b"stream-revision", b"%d" % page.state.properties.revision)]
     if page.upto >= page.state.head:
         headers.append(UP_TO_DATE)
@@ -597,12 +565,12 @@ def _offset_headers(page: StreamPage) -> list[Header]:
     return headers
 
 
-def described(state: MutationResult) -> HttpResponse:
+def described(state: mutations.MutationResult) -> HttpResponse:
     offsets = _offset_headers(StreamPage(state, state.head))
     return HttpResponse(200, [(b"content-type", _kind(state, "").encode()), NO_STORE, *offsets])
 
 
-def read(request: Request, query: StreamReadQuery, page: StreamPage, cursor: int) -> HttpResponse:
+def read(request: responses.Request, query: StreamReadQuery, page: StreamPage, cursor: int) -> HttpResponse:
     """Return the response to a plain GET or a long poll."""
     headers = [*_offset_headers(page), *_NO_PAGE]
     if page.has_older:
@@ -619,7 +587,7 @@ def read(request: Request, query: StreamReadQuery, page: StreamPage, cursor: int
     return HttpResponse(200, [*headers, (b"content-type", _kind(page.state, query.view).encode())], body_of(page, query.view))
 
 
-def edits_read(state: MutationResult, edits: list[Edit], upto: int | None) -> HttpResponse:
+def edits_read(state: mutations.MutationResult, edits: list[Edit], upto: int | None) -> HttpResponse:
     """Return the response for `view=edits`. `upto` is the revision to resume after, or None if no edits remain."""
     kind = state.properties.content_type
     rows = (
@@ -631,13 +599,13 @@ def edits_read(state: MutationResult, edits: list[Edit], upto: int | None) -> Ht
         for one in edits
     )
     revision = b"%d" % (state.properties.revision if upto is None else upto)
-    headers = [(b"content-type", JSON.encode()), NO_STORE, (b"stream-revision", revision)]
+    headers = [(b"content-type", responses.JSON.encode()), NO_STORE, (b"stream-revision", revision)]
     if upto is None:
         headers.append(UP_TO_DATE)
     return HttpResponse(200, headers, b"[%b]" % b",".join(b'{"seq":%d,"edit":"%b",%b}' % row for row in rows))
 
 
-def events_headers(state: MutationResult, view: str) -> list[Header]:
+def events_headers(state: mutations.MutationResult, view: str) -> list[responses.Header]:
     return [*EVENTS_HEADERS] if _is_text(_kind(state, view)) else [*EVENTS_HEADERS, (b"stream-sse-data-encoding", b"base64")]
 
 

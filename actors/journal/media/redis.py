@@ -34,21 +34,9 @@ from zlib_ng.zlib_ng import crc32
 
 from trilogue.actors.config import Credentials
 from trilogue.actors.journal.identity import encode_identity, unusable
+from trilogue.actors.journal.media import redis_server
 from trilogue.actors.journal.media.redis_address import WITNESS, RedisAddress, RedisClusterNode
-from trilogue.actors.journal.media.redis_server import (
-    GET_SYNC_SETTINGS,
-    CheckedRedisServer,
-    Command,
-    RedisConnection,
-    RedisConnectionLost,
-    RedisErrorReply,
-    RedisReserve,
-    Word,
-    check_replicas,
-    is_synced,
-    not_durable_message,
-    sync_problem,
-)
+from trilogue.actors.journal.media.redis_server import Command, RedisErrorReply, Word, is_synced
 from trilogue.actors.journal.medium import Buffer, Identity, JournalBroken, JournalFull, MemoryDraft
 from trilogue.actors.protocol.errors import Corrupt, ServerUnusable, Unavailable
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
@@ -224,13 +212,13 @@ class RedisMedium:
         self._changes_seen = 0
         known = self._witness.nodes if self._witness is not None else ()
         reach = address, credentials, self._key.encode(), limits.redis_timeout_ms
-        self._server = CheckedRedisServer.reach(*reach, known=known, opening=bool(owner))
+        self._server = redis_server.CheckedRedisServer.reach(*reach, known=known, opening=bool(owner))
         self._reads = _Reads(self._server, reach)
-        self.reserve: RedisReserve | None = None
+        self.reserve: redis_server.RedisReserve | None = None
 
     def keep_reserve(self) -> None:
         """Allow appends beyond the server's `maxmemory`."""
-        self.reserve = RedisReserve()
+        self.reserve = redis_server.RedisReserve()
         self.reserve.note(self._server.promise)
 
     # ------------------------------------------------------------------ the identity
@@ -253,7 +241,7 @@ class RedisMedium:
             raise ServerUnusable(str(self._full()))
         try:
             response, problem = self._run(self._server.link, CLAIM, "", owner)
-        except RedisConnectionLost as lost:
+        except redis_server.RedisConnectionLost as lost:
             raise ServerUnusable(str(lost)) from None
         if isinstance(response, RedisErrorReply):
             raise ServerUnusable(f"{self.name} refuses to write: {response.text}")
@@ -370,7 +358,7 @@ class RedisMedium:
             raise JournalBroken(*self._stopped.args)
         try:
             response, problem = self._run(self._server.link, script, segment_key, *arguments)
-        except RedisConnectionLost as lost:
+        except redis_server.RedisConnectionLost as lost:
             raise self._stop(str(lost)) from None
         if isinstance(response, RedisErrorReply) and response.code == "OOM":
             raise self._full()
@@ -379,17 +367,17 @@ class RedisMedium:
         if problem:
             raise self._stop(problem)
 
-    def _run(self, link: RedisConnection, script: str, segment_key: str, *arguments: Word) -> tuple[Any, str]:
+    def _run(self, link: redis_server.RedisConnection, script: str, segment_key: str, *arguments: Word) -> tuple[Any, str]:
         """Run a script. Return its response, and why its write may not be durable, or "". Raises `RedisConnectionLost`."""
         keys = (self._key, segment_key) if segment_key else (self._key,)
-        commands: list[Command] = [("EVAL", script, len(keys), *keys, self._owner, *arguments), GET_SYNC_SETTINGS]
+        commands: list[Command] = [("EVAL", script, len(keys), *keys, self._owner, *arguments), redis_server.GET_SYNC_SETTINGS]
         replicas = self._address.replicas
         wait_ms = self._timeout_ms * 3 // 4  # This is shorter than the connection's timeout.
         if self._server.promise.waits and not replicas:
             commands.append(("WAITAOF", 1, 0, wait_ms))
         response, settings, *waited = link.ask_all(commands)
-        if problem := sync_problem(settings):
-            return response, not_durable_message(self._address, problem)
+        if problem := redis_server.sync_problem(settings):
+            return response, redis_server.not_durable_message(self._address, problem)
         if replicas and response == 1:
             waited.append(link.wait_for_disks(replicas, wait_ms / 1000))
         for disks in waited:
@@ -422,7 +410,7 @@ class RedisMedium:
         try:
             with self._reads.connection() as link:
                 response, problem = self._run(link, REPLACE, self._segment_key(segment), segment, bytes(data))
-        except RedisConnectionLost as lost:
+        except redis_server.RedisConnectionLost as lost:
             raise self._stop(str(lost)) from None
         if response != 1:
             raise Unavailable(f"{self.name}: {_text(response)}: it will be retried")
@@ -472,7 +460,7 @@ class RedisMedium:
             self._keep_alive()
             if self._owes_rewrite:
                 self._ask_for_rewrite()
-        except (Unavailable, ServerUnusable, RedisConnectionLost) as error:
+        except (Unavailable, ServerUnusable, redis_server.RedisConnectionLost) as error:
             return str(error)
         if self.reserve is not None:
             self.reserve.note(self._reads.server.promise)
@@ -509,7 +497,7 @@ class RedisMedium:
 class _Reads:
     """The thread-safe connection for everything except appends. If it is lost, the next request reconnects."""
 
-    def __init__(self, server: CheckedRedisServer, reach: tuple[RedisAddress, Credentials, bytes, int]) -> None:
+    def __init__(self, server: redis_server.CheckedRedisServer, reach: tuple[RedisAddress, Credentials, bytes, int]) -> None:
         """The caller must have just checked the settings of `server`, using another connection."""
         self.server = server
         self._reach = reach
@@ -522,14 +510,14 @@ class _Reads:
         with self._asking:
             try:
                 response = self._reached().link.ask(*command)
-            except RedisConnectionLost as lost:
+            except redis_server.RedisConnectionLost as lost:
                 raise Unavailable(f"{lost}: try again") from None
         if isinstance(response, RedisErrorReply):
             raise Unavailable(f"{self._address.shown}: {response.text}: try again")
         return response
 
     @contextlib.contextmanager
-    def connection(self) -> Iterator[RedisConnection]:
+    def connection(self) -> Iterator[redis_server.RedisConnection]:
         """Lend the connection for several commands. Raises `Unavailable` before the block if the server does not respond."""
         self.ask("PING")
         with self._asking:
@@ -545,11 +533,11 @@ class _Reads:
             if self._open:
                 self.server.link.close()
 
-    def _reached(self) -> CheckedRedisServer:
+    def _reached(self) -> redis_server.CheckedRedisServer:
         if not self._open or self.server.link.lost:
             self._open = False
             try:
-                self.server = CheckedRedisServer.reach(*self._reach, known=self.server.nodes)
+                self.server = redis_server.CheckedRedisServer.reach(*self._reach, known=self.server.nodes)
             except ServerUnusable as error:
                 raise Unavailable(f"{error}: try again") from None
             self._open = True
@@ -582,16 +570,16 @@ class UnusableStoreWatcher:
         self._name = name
         self._address = address
         self._reach = address, credentials, self._key.encode(), limits.redis_timeout_ms
-        self._server: CheckedRedisServer | None = None
+        self._server: redis_server.CheckedRedisServer | None = None
         self._seen: Any = None
 
     def reason_to_end(self) -> str:
         """Return why the store must be reopened, or "" if nothing changed or the server is unreachable. Blocking."""
         try:
             if self._server is None:
-                self._server = CheckedRedisServer.reach(*self._reach, known=self._known)
+                self._server = redis_server.CheckedRedisServer.reach(*self._reach, known=self._known)
             there = self._server.link.ask("HMGET", self._key, "identity", "owner")
-        except RedisConnectionLost, ServerUnusable:
+        except redis_server.RedisConnectionLost, ServerUnusable:
             there = None
         if there is None or isinstance(there, RedisErrorReply):
             self.close()
@@ -613,9 +601,9 @@ class UnusableStoreWatcher:
 def check_server(address: RedisAddress, credentials: Credentials, cluster: str, name: str) -> None:
     """Raise `ServerUnusable` unless the server for the store `name` is reachable and configured for durability."""
     timeout_ms = DEFAULT_LIMITS.redis_timeout_ms
-    server = CheckedRedisServer.reach(address, credentials, store_key(cluster, name).encode(), timeout_ms)
+    server = redis_server.CheckedRedisServer.reach(address, credentials, store_key(cluster, name).encode(), timeout_ms)
     with contextlib.closing(server.link):
         try:
-            check_replicas(server.link, credentials, timeout_ms)
-        except RedisConnectionLost as lost:
+            redis_server.check_replicas(server.link, credentials, timeout_ms)
+        except redis_server.RedisConnectionLost as lost:
             raise ServerUnusable(str(lost)) from None

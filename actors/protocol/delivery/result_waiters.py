@@ -27,14 +27,8 @@ from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
 from trilogue.actors.protocol.errors import ProtocolError
-from trilogue.actors.protocol.format.handler_sessions import (
-    CANCELLED_OUTCOME,
-    COMMITS,
-    Results,
-    Stall,
-    plain_name,
-    results_in_commit,
-)
+from trilogue.actors.protocol.format import handler_sessions
+from trilogue.actors.protocol.format.handler_sessions import CANCELLED_OUTCOME, Results, Stall, results_in_commit
 from trilogue.actors.protocol.format.records import BODIES, SESSION
 from trilogue.actors.protocol.ids import SESSION_BYTES_MAX
 from trilogue.actors.protocol.limits import FixedLimits
@@ -268,4 +262,4 @@ class ResultWaiters:
 
 def _commits_of(group: str, session: str) -> str:
     """Return the name of the session that holds an actor's commits, without the suffix that selects its partition."""
-    return f"{COMMITS}{group}/{plain_name(session)}"
+    return f"{handler_sessions.COMMITS}{group}/{handler_sessions.plain_name(session)}"

@@ -24,17 +24,9 @@ import msgspec
 from zlib_ng.zlib_ng import crc32
 
 from trilogue.actors.protocol.errors import ProtocolError
+from trilogue.actors.protocol.format import frames
 from trilogue.actors.protocol.format.blocks import as_stored
-from trilogue.actors.protocol.format.frames import (
-    ANY_FRAME_BYTES,
-    HEADER_BYTES,
-    VERSION,
-    Header,
-    decode_frame,
-    decode_header,
-    encode_frame,
-    payload_bytes_in,
-)
+from trilogue.actors.protocol.format.frames import HEADER_BYTES, Header
 from trilogue.actors.protocol.format.headers import erased_headers
 from trilogue.actors.protocol.format.idempotency_keys import digest_of
 from trilogue.actors.protocol.format.records import (
@@ -81,7 +73,7 @@ def records_at(frame: bytes | memoryview) -> int:
 
 def header_of(frame: bytes | memoryview, frame_bytes_max: int) -> Header:
     """Return a frame's original header, after the checks of `decode_frame`. Raises `ProtocolError`."""
-    outer = decode_frame(frame, frame_bytes_max)
+    outer = frames.decode_frame(frame, frame_bytes_max)
     if outer.flags != FLAG_COMPACTED:
         return outer
     return inner_of(outer, memoryview(frame)[HEADER_BYTES:])
@@ -89,7 +81,7 @@ def header_of(frame: bytes | memoryview, frame_bytes_max: int) -> Header:
 
 def inner_of(outer: Header, payload: memoryview) -> Header:
     """Return the original header from a compacted frame's payload. Raises `ProtocolError` if it does not match `outer`."""
-    inner = decode_header(payload[:HEADER_BYTES], 0, ANY_FRAME_BYTES)
+    inner = frames.decode_header(payload[:HEADER_BYTES], 0, frames.ANY_FRAME_BYTES)
     if inner.flags or (inner.log_id, inner.partition, inner.epoch) != (outer.log_id, outer.partition, outer.epoch):
         raise ProtocolError("a compacted frame does not match the original header inside it")
     return inner
@@ -98,7 +90,7 @@ def inner_of(outer: Header, payload: memoryview) -> Header:
 def payload_of_records(frame: bytes | memoryview) -> memoryview:
     """Return a zero-copy view of the packed records of an intact frame, compacted or not."""
     at = records_at(frame)
-    size = payload_bytes_in(frame) - (at - HEADER_BYTES)
+    size = frames.payload_bytes_in(frame) - (at - HEADER_BYTES)
     return memoryview(frame)[at : at + size]
 
 
@@ -208,8 +200,8 @@ def encode_at_location(frame: bytes, segment: int, offset: int) -> bytes:
 
 
 def _encode(header: bytes, payload: bytes, segment: int, offset: int) -> bytes:
-    inner = decode_header(header, 0, ANY_FRAME_BYTES)
-    data, _ = encode_frame(
+    inner = frames.decode_header(header, 0, frames.ANY_FRAME_BYTES)
+    data, _ = frames.encode_frame(
         log_id=inner.log_id,
         partition=inner.partition,
         epoch=inner.epoch,
@@ -226,7 +218,7 @@ def _encode(header: bytes, payload: bytes, segment: int, offset: int) -> bytes:
 
 def lost_frame(above: Header, crc: int, prev_crc: int, records: list[list[Any]]) -> bytes:
     """Build a substitute for the lost frame that precedes the frame `above`. `crc` is the lost frame's header CRC."""
-    header = above._replace(version=VERSION, index=above.first - 1, prev_crc=prev_crc, committed_upto=0)
+    header = above._replace(version=frames.VERSION, index=above.first - 1, prev_crc=prev_crc, committed_upto=0)
     return with_forged_header(header, crc, records)
 
 
@@ -235,7 +227,7 @@ def with_forged_header(like: Header, crc: int, records: list[list[Any]]) -> byte
 
     That is possible because CRC-32 is linear: a suitable value in the last field (the payload's CRC) gives the header any CRC.
     """
-    header, _ = encode_frame(
+    header, _ = frames.encode_frame(
         log_id=like.log_id,
         partition=like.partition,
         epoch=like.epoch,

@@ -13,13 +13,11 @@ from collections.abc import Iterable
 from functools import lru_cache
 from typing import Any, Final
 
+from trilogue.actors.protocol.format import handler_sessions
 from trilogue.actors.protocol.format.blocks import as_stored
 from trilogue.actors.protocol.format.compacted_frame import header_of, items_of, payload_of_records
 from trilogue.actors.protocol.format.frames import ANY_FRAME_BYTES
-from trilogue.actors.protocol.format.handler_sessions import (
-    name_in_partition,
-    plain_name,
-)
+from trilogue.actors.protocol.format.handler_sessions import plain_name
 from trilogue.actors.protocol.format.records import (
     BODIES,
     GONE,
@@ -104,7 +102,7 @@ class ChildFilter:
                 return None
         elif name.startswith(_OF_THE_FIRST_PARTITION) and self._partition:
             return None
-        return name_in_partition(name, self._partition, self._layout.partitions)
+        return handler_sessions.name_in_partition(name, self._partition, self._layout.partitions)
 
     def inherit(self, frame: bytes, crc: int | None = None) -> tuple[bytes, int]:
         """Return the payload of the child's frame for an intact frame of its parent, and the number of its records.

@@ -12,22 +12,9 @@ import re
 from enum import Enum, Flag, auto
 from typing import Final, NamedTuple
 
+from trilogue.actors.protocol.format import handler_sessions
 from trilogue.actors.protocol.format.grants import GRANTS
-from trilogue.actors.protocol.format.handler_sessions import (
-    ALARMS,
-    CHECKPOINTS,
-    CLASS_NAMES,
-    COMMITS,
-    MOVE_STATE,
-    PARKED,
-    RESULTS,
-    STATES,
-    TAKEOVERS,
-    VALUE_MARKERS,
-    VALUES,
-    WORKERS,
-    LogKind,
-)
+from trilogue.actors.protocol.format.handler_sessions import ALARMS, MOVE_STATE, PARKED, RESULTS, STATES, WORKERS, LogKind
 from trilogue.actors.protocol.ids import CATALOGUE, POSITIONS, READERS
 
 
@@ -144,14 +131,14 @@ COMMIT_KIND: Final = _of_session(
     "",
     bound=_NEWEST_BOUND,
     left_behind="states",
-)._replace(prefix=COMMITS, lifetime=Lifetime.UNTIL_SUPERSEDED)
+)._replace(prefix=handler_sessions.COMMITS, lifetime=Lifetime.UNTIL_SUPERSEDED)
 VALUE_KIND: Final = _of_session(
     "A large argument or result",
     "",
     bound="It is deleted when nothing refers to it.",
     left_behind="large_values",
     readers=ReadBy.CALLER,
-)._replace(prefix=VALUES, suffixes=(), erased_by=Eraser.FORGET | Eraser.MESSAGE | Eraser.REMOVE)
+)._replace(prefix=handler_sessions.VALUES, suffixes=(), erased_by=Eraser.FORGET | Eraser.MESSAGE | Eraser.REMOVE)
 GRANT_KIND: Final = _of_member("A member's grants", GRANTS, ReadBy.NAMED, left_behind="grants")
 
 STORED_KINDS: Final = (
@@ -184,13 +171,15 @@ STORED_KINDS: Final = (
     _of_partition("Which sessions are parked", PARKED, "~", bound=_LIST_BOUND),
     _of_partition("Which actors are suspended", PARKED, ":suspended~", ":scans~", bound=_LIST_BOUND),
     _of_partition("Which sessions have timers", ALARMS, "/", bound="Workers trim past alarms.", left_behind="timers"),
-    _of_partition("A group's progress", CHECKPOINTS, "~", bound=_NEWEST_BOUND)._replace(lifetime=Lifetime.UNTIL_SUPERSEDED),
-    _of_partition("Unfinished takeovers", TAKEOVERS, "~", bound=_NEWEST_BOUND, moving=Moving.LEFT),
+    _of_partition("A group's progress", handler_sessions.CHECKPOINTS, "~", bound=_NEWEST_BOUND)._replace(
+        lifetime=Lifetime.UNTIL_SUPERSEDED
+    ),
+    _of_partition("Unfinished takeovers", handler_sessions.TAKEOVERS, "~", bound=_NEWEST_BOUND, moving=Moving.LEFT),
     _of_partition("The workers' patterns and warnings", WORKERS, "~", bound=_NEWEST_BOUND, moving=Moving.LEFT)._replace(
         scope=Reach.FIRST_PARTITION
     ),
-    _of_partition("That a class has large values", VALUE_MARKERS, bound="Its messages are empty."),
-    _of_partition("The names of the actor classes", CLASS_NAMES, bound=_NEWEST_BOUND, moving=Moving.LEFT),
+    _of_partition("That a class has large values", handler_sessions.VALUE_MARKERS, bound="Its messages are empty."),
+    _of_partition("The names of the actor classes", handler_sessions.CLASS_NAMES, bound=_NEWEST_BOUND, moving=Moving.LEFT),
     _of_partition("Whether a move has closed the system", MOVE_STATE, bound="Each round of a move adds a short message."),
     _of_partition("The catalogue of actor classes", CATALOGUE, bound=_NEWEST_BOUND, moving=Moving.LEFT)._replace(
         scope=Reach.OWN

@@ -28,19 +28,8 @@ from enum import Enum
 from typing import NamedTuple
 
 from trilogue.actors.protocol.invariants import require
-from trilogue.actors.protocol.register.votes import (
-    ABSENT,
-    NO_BALLOT,
-    VOTER_SET_KEY,
-    Ballot,
-    Ballots,
-    KnownVoterSets,
-    Value,
-    Vote,
-    VoterSet,
-    decode_voter_set,
-    is_first,
-)
+from trilogue.actors.protocol.register import votes
+from trilogue.actors.protocol.register.votes import VOTER_SET_KEY, Ballot, Ballots, KnownVoterSets, Value, Vote, VoterSet
 
 
 class RegisterRead(NamedTuple):
@@ -191,7 +180,7 @@ class Proposal:
             return [FetchVoterSetEffect(self._here)]
         self._voter_set = voter_set
         self._phase = _ProposalPhase.LOOK if self._looks else _ProposalPhase.PREPARE
-        self._ballot = NO_BALLOT if self._looks else self._ballots.draw()
+        self._ballot = votes.NO_BALLOT if self._looks else self._ballots.draw()
         return [SendPrepareEffect(self._new_request(), voter_set, self._key, self._ballot)]
 
     def handle(self, event: Event) -> list[Effect]:
@@ -241,8 +230,8 @@ class Proposal:
         value = top.value
         if value is None:
             if self._here in (1, self._born) or self._pinned:
-                value = ABSENT
-            elif is_first(self._here):
+                value = votes.ABSENT
+            elif votes.is_first(self._here):
                 if not isinstance(self._operation, Restore):
                     return self._again()
                 value = Value(self._operation.version, self._operation.data, False)
@@ -312,7 +301,7 @@ class Proposal:
         assert self._lookup is not None
         match effects:
             case [ProposalDoneEffect(ValueFound(_, bytes(data)))]:
-                voter_set = decode_voter_set(data)
+                voter_set = votes.decode_voter_set(data)
                 require(voter_set.number == self._here + 1, "voter set {} follows {}", voter_set.number, self._here)
                 self._voter_sets.learn(voter_set)
                 self._ask = self._lookup._ask

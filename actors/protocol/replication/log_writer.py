@@ -40,46 +40,11 @@ from trilogue.actors.protocol.format.records import Inherited, pack_records
 from trilogue.actors.protocol.format.refusals import Code
 from trilogue.actors.protocol.invariants import require, violated
 from trilogue.actors.protocol.limits import Limits
+from trilogue.actors.protocol.replication import ensemble, writer_events
 from trilogue.actors.protocol.replication.disk_space import stores_to_do_without
-from trilogue.actors.protocol.replication.ensemble import (
-    EnsembleChange,
-    ReplicaMove,
-    ReplicationOptions,
-    StallDetector,
-    choose_replicas,
-    is_replaced,
-    merged,
-    move_between,
-    with_range,
-)
+from trilogue.actors.protocol.replication.ensemble import choose_replicas
 from trilogue.actors.protocol.replication.partition_record import PartitionRecord, Replica, recorded_intervals
-from trilogue.actors.protocol.replication.writer_events import (
-    Backfill,
-    BackfillDoneEvent,
-    Effect,
-    FencedEvent,
-    Frame,
-    FramesCommittedEffect,
-    FramesRefusedEvent,
-    FramesStoredEvent,
-    FullDisksEvent,
-    IdleEvent,
-    JoinedEvent,
-    MoveOrderedEvent,
-    OptionsChangedEvent,
-    PayloadProposedEvent,
-    RecordWriteResultEvent,
-    ReleaseOrderedEvent,
-    SendFenceEffect,
-    SendFrames,
-    SendJoinEffect,
-    SlowDisksEvent,
-    StoreLostEvent,
-    StoreUpEvent,
-    WriteRecordEffect,
-    WriterStoppedEffect,
-    WriterTickEvent,
-)
+from trilogue.actors.protocol.replication.writer_events import Backfill, FramesCommittedEffect, SendJoinEffect
 from trilogue.wire import RELEASE_BASE, FenceResponse
 
 _new = tuple.__new__
@@ -97,8 +62,8 @@ class LogWriter:
         record: PartitionRecord,
         committed: int,
         committed_crc: int,
-        tail: Sequence[Frame],
-        options: ReplicationOptions,
+        tail: Sequence[writer_events.Frame],
+        options: ensemble.ReplicationOptions,
         limits: Limits,
         silent: Iterable[tuple[str, int]] = (),
     ) -> None:
@@ -115,7 +80,7 @@ class LogWriter:
         self.has_room = len(tail) < limits.frames_in_flight_max  # True if another frame may be proposed now.
         self.connected: tuple[str, ...] = ()  # the stores that receive frames: fenced replicas and joined stores
         self.changing = False  # True while an ensemble change waits for responses from stores.
-        self.move: ReplicaMove | None = None
+        self.move: ensemble.ReplicaMove | None = None
         self._log_id = log_id
         self._partition = partition
         self._limits = limits
@@ -124,19 +89,19 @@ class LogWriter:
         self._committed_crc = committed_crc
         # The last commit that was announced to the stores. It starts as UNKNOWN, so that each epoch sends at least one frame.
         self._announced_upto = UNKNOWN
-        self._frames: deque[Frame] = deque(tail)
+        self._frames: deque[writer_events.Frame] = deque(tail)
         self._votes = {member.key: UNKNOWN for member in self.members}  # {store that commits wait for: last confirmed frame}
         self._joining: dict[str, int] = {}  # {joined store that commits do not wait for yet: its last confirmed frame}
         self._up: dict[str, Replica] = {}  # connected stores
         self._machines: dict[str, str] = {}  # the machine of each connected store
         self._up_since_ms: dict[str, int] = {}
         self._bases: dict[str, int] = {}  # the first frame of each fenced store's contiguous log
-        self._change: EnsembleChange | None = None
+        self._change: ensemble.EnsembleChange | None = None
         self._merge: PartitionRecord | None = None
         self._filling = ""  # the replica that is being backfilled
         self._fills = self._joins = 0
         self._bad: dict[str, str] = {}  # {store that currently cannot be a replica: reason}
-        self._pace = StallDetector(limits, silent)
+        self._pace = ensemble.StallDetector(limits, silent)
         self._slow_disks: frozenset[str] = frozenset()
         self._without_room: frozenset[str] = frozenset()
         self._met: set[str] = set()  # stores that have accepted this writer's fence or JOIN, or have disconnected
@@ -216,47 +181,47 @@ class LogWriter:
         unfit = {*(member.key for member in self.members), *self._bad, *self._without_room}
         return [member.name for key, member in self._up.items() if key not in unfit]
 
-    def handle(self, event: object) -> list[Effect]:
+    def handle(self, event: object) -> list[writer_events.Effect]:
         match event:
-            case FramesStoredEvent():
+            case writer_events.FramesStoredEvent():
                 upto = self.stored(*event)
                 return ([FramesCommittedEffect(upto)] if upto else []) + self.go_on()
-            case PayloadProposedEvent(payload, records):
-                return [SendFrames(self.connected, [self.propose(payload, records)])]
-            case StoreUpEvent(member, machine):
+            case writer_events.PayloadProposedEvent(payload, records):
+                return [writer_events.SendFrames(self.connected, [self.propose(payload, records)])]
+            case writer_events.StoreUpEvent(member, machine):
                 return self._on_up(member, machine)
-            case StoreLostEvent(store):
+            case writer_events.StoreLostEvent(store):
                 return self._on_lost(store)
-            case OptionsChangedEvent(options):
+            case writer_events.OptionsChangedEvent(options):
                 self._options = options
                 return self._consider()
-            case SlowDisksEvent(stores):
+            case writer_events.SlowDisksEvent(stores):
                 self._slow_disks = stores
                 return self._consider()
-            case FullDisksEvent(stores):
+            case writer_events.FullDisksEvent(stores):
                 self._without_room = stores
                 return self._consider()
-            case MoveOrderedEvent(source, target):
+            case writer_events.MoveOrderedEvent(source, target):
                 return self._on_move(source, target)
-            case ReleaseOrderedEvent(name):
+            case writer_events.ReleaseOrderedEvent(name):
                 return self._on_release(name)
-            case FencedEvent(store, answer):
+            case writer_events.FencedEvent(store, answer):
                 return self._on_fenced(store, answer)
-            case JoinedEvent():
+            case writer_events.JoinedEvent():
                 return self._on_joined(event)
-            case RecordWriteResultEvent():
+            case writer_events.RecordWriteResultEvent():
                 return self._on_settled(event)
-            case BackfillDoneEvent(number, store, base):
+            case writer_events.BackfillDoneEvent(number, store, base):
                 if store != self._filling or number != self._fills:
                     return []  # This backfill is obsolete: the store has disconnected since, and may hold fewer frames now.
                 self._bases[store] = base
                 self._filling = ""
                 return self._consider()
-            case FramesRefusedEvent():
+            case writer_events.FramesRefusedEvent():
                 return self._on_not_stored(event)
-            case IdleEvent():
+            case writer_events.IdleEvent():
                 return self._on_idle()
-            case WriterTickEvent(now_ms):
+            case writer_events.WriterTickEvent(now_ms):
                 return self._on_tick(now_ms)
             case _:
                 return []  # The event is meant for an earlier stage (takeover or partition creation), which has finished.
@@ -283,7 +248,7 @@ class LogWriter:
         self.last_index = index
         self._last_crc = crc
         self._announced_upto = self.committed
-        self._frames.append(_new(Frame, (index, crc, frame)))
+        self._frames.append(_new(writer_events.Frame, (index, crc, frame)))
         self.has_room = index - self.committed < self._limits.frames_in_flight_max
         return frame
 
@@ -322,14 +287,14 @@ class LogWriter:
         self.has_room = self.last_index - upto < self._limits.frames_in_flight_max
         return upto
 
-    def _commit_if_all(self) -> list[Effect]:
+    def _commit_if_all(self) -> list[writer_events.Effect]:
         upto = min(self._votes.values())
         return [FramesCommittedEffect(self._commit(upto))] if upto > self.committed and upto >= self.open_at else []
 
-    def _on_idle(self) -> list[Effect]:
+    def _on_idle(self) -> list[writer_events.Effect]:
         if self.last_index != self.committed or self.committed == self._announced_upto:
             return []
-        effect = SendFrames(self.connected, [self.propose(pack_records([]), 0)])
+        effect = writer_events.SendFrames(self.connected, [self.propose(pack_records([]), 0)])
         # Count the empty frame as announced, or an idle log would send empty frames forever.
         self._announced_upto = self.last_index
         return [effect]
@@ -340,7 +305,7 @@ class LogWriter:
         """Record that these stores have disconnected. They do not get the grace period of a store that is still starting."""
         self._met.update(stores)
 
-    def _on_up(self, member: Replica, machine: str) -> list[Effect]:
+    def _on_up(self, member: Replica, machine: str) -> list[writer_events.Effect]:
         key = member.key
         self._up[key] = member
         self._machines[key] = machine or key
@@ -348,10 +313,10 @@ class LogWriter:
         self._bad.pop(key, None)
         self._pace.forgive(key)
         if key in self._votes:
-            return [SendFenceEffect(key, self.epoch)]
+            return [writer_events.SendFenceEffect(key, self.epoch)]
         return self._consider()
 
-    def _on_lost(self, store: str) -> list[Effect]:
+    def _on_lost(self, store: str) -> list[writer_events.Effect]:
         for known in (self._up, self._machines, self._up_since_ms, self._joining):
             known.pop(store, None)
         self._disconnect(store)
@@ -365,7 +330,7 @@ class LogWriter:
         if self._filling == store:
             self._filling = ""
 
-    def _on_fenced(self, store: str, answer: FenceResponse) -> list[Effect]:
+    def _on_fenced(self, store: str, answer: FenceResponse) -> list[writer_events.Effect]:
         """Handle a replica's response to the fence by sending it the frames that it lacks."""
         if store not in self._votes or store not in self._up:
             return []
@@ -389,16 +354,16 @@ class LogWriter:
                 match = frame.frame_index
         return match
 
-    def _send_from(self, store: str, match: int) -> list[Effect]:
+    def _send_from(self, store: str, match: int) -> list[writer_events.Effect]:
         self.connected = (*(key for key in self.connected if key != store), store)
         rest = [frame.data for frame in self._frames if frame.frame_index > match]
-        return [SendFrames((store,), rest)] if rest else []
+        return [writer_events.SendFrames((store,), rest)] if rest else []
 
-    def _on_not_stored(self, event: FramesRefusedEvent) -> list[Effect]:
+    def _on_not_stored(self, event: writer_events.FramesRefusedEvent) -> list[writer_events.Effect]:
         if event.epoch != self.epoch:
             return []
         if event.code != Code.FULL:
-            return [WriterStoppedEffect(f"{event.store} refuses epoch {self.epoch}: {event.text}")]
+            return [writer_events.WriterStoppedEffect(f"{event.store} refuses epoch {self.epoch}: {event.text}")]
         self._bad[event.store] = event.text
         change = self._change
         if change is not None and change.record is None and event.store in change.fresh:
@@ -407,7 +372,7 @@ class LogWriter:
 
     # ------------------------------------------------------------------ changes of the ensemble
 
-    def _consider(self) -> list[Effect]:
+    def _consider(self) -> list[writer_events.Effect]:
         """Start the next ensemble change if one is needed. Only one change runs at a time."""
         if self._change is not None or self._merge is not None:
             return []
@@ -420,9 +385,9 @@ class LogWriter:
         self._joins += 1
         first = self.committed + 1
         self.changing = True
-        change = self._change = EnsembleChange(self._joins, wanted, fresh, first, self._committed_crc, self._now_ms)
+        change = self._change = ensemble.EnsembleChange(self._joins, wanted, fresh, first, self._committed_crc, self._now_ms)
         ranges = self.record.ranges
-        asks: list[Effect] = [
+        asks: list[writer_events.Effect] = [
             SendJoinEffect(m.key, change.number, first, change.prev_crc, recorded_intervals(ranges, m.store, m.incarnation))
             for m in wanted
             if m.key in fresh
@@ -439,7 +404,7 @@ class LogWriter:
             partial = [member.key for member in members if member not in self.record.ranges[0].members]
             avoided = self._avoided()
             wanted = choose_replicas(self._options, members, self._up, failed, avoided, self._machines, settled, partial)
-            if wanted is None or (move := move_between(members, wanted)) is None or not self._can_continue(move):
+            if wanted is None or (move := ensemble.move_between(members, wanted)) is None or not self._can_continue(move):
                 return wanted
             self.move = move
         return self.move.next_replicas(members, self.whole)
@@ -457,18 +422,18 @@ class LogWriter:
             failed |= stores_to_do_without(self._without_room, [key for key in keys if key not in failed], options.min_copies)
         return failed
 
-    def _can_continue(self, move: ReplicaMove) -> bool:
+    def _can_continue(self, move: ensemble.ReplicaMove) -> bool:
         unfit = {*self._slow, *self._bad}
         healthy = [one for key, one in self._up.items() if key not in unfit and one.name not in self._options.leaving]
         return move.can_continue(self.members, self._options.copies, healthy)
 
-    def _on_move(self, source: str, target: str) -> list[Effect]:
+    def _on_move(self, source: str, target: str) -> list[writer_events.Effect]:
         stores = {one.name: one for one in self._up.values()}
         if self.move is None and source in stores and target in stores:
-            self.move = ReplicaMove(stores[source], stores[target])
+            self.move = ensemble.ReplicaMove(stores[source], stores[target])
         return self._consider()
 
-    def _on_release(self, name: str) -> list[Effect]:
+    def _on_release(self, name: str) -> list[writer_events.Effect]:
         """Have a former replica delete its frames, if that is safe now (*releases*)."""
         store = next((one for one in self._up.values() if one.name == name), None)
         if store is None or not self._can_do_without(store):
@@ -496,9 +461,9 @@ class LogWriter:
         """Return whether a replica is lost. A replica that has never connected gets a grace period, as it may be starting."""
         if member.key in self._up:
             return False
-        return member.key in self._met or is_replaced(member, self._up) or self._now_ms >= self._limits.member_grace_ms
+        return member.key in self._met or ensemble.is_replaced(member, self._up) or self._now_ms >= self._limits.member_grace_ms
 
-    def _on_joined(self, event: JoinedEvent) -> list[Effect]:
+    def _on_joined(self, event: writer_events.JoinedEvent) -> list[writer_events.Effect]:
         change = self._change
         store = event.store
         if change is None or change.number != event.number or store not in change.fresh or store not in self._up:
@@ -510,7 +475,7 @@ class LogWriter:
         self._met.add(store)
         return [*self._send_from(store, match), *self.go_on()]
 
-    def go_on(self) -> list[Effect]:
+    def go_on(self) -> list[writer_events.Effect]:
         """Advance the ensemble change if the joined stores have caught up far enough (*joining*)."""
         change = self._change
         if change is None or change.record is not None:
@@ -528,9 +493,9 @@ class LogWriter:
             return []
         first = max(self.record.ranges[-1].first, self.committed + 1)
         require(change.first <= first, "a store joined at {} for a range from {}", change.first, first)
-        record = self.record._replace(ranges=with_range(self.record.ranges, first, change.members))
+        record = self.record._replace(ranges=ensemble.with_range(self.record.ranges, first, change.members))
         change.record = record
-        return [WriteRecordEffect(self.version, record)]
+        return [writer_events.WriteRecordEffect(self.version, record)]
 
     def _drop_change(self) -> None:
         change = self._change
@@ -542,9 +507,9 @@ class LogWriter:
             self._votes.pop(key, None)
             self._disconnect(key)
 
-    def _on_settled(self, event: RecordWriteResultEvent) -> list[Effect]:
+    def _on_settled(self, event: writer_events.RecordWriteResultEvent) -> list[writer_events.Effect]:
         if event.text:
-            return [WriterStoppedEffect(event.text)]
+            return [writer_events.WriterStoppedEffect(event.text)]
         change = self._change
         self._change = None
         self.changing = False
@@ -561,7 +526,7 @@ class LogWriter:
             self._disconnect(key)
         return [*self._commit_if_all(), *self._consider()]
 
-    def _fill_or_merge(self) -> list[Effect]:
+    def _fill_or_merge(self) -> list[writer_events.Effect]:
         """Backfill the frames from before the last ensemble change, to one replica at a time.
 
         Once all replicas have those frames, merge the last two frame ranges of the partition record. With only one range,
@@ -588,12 +553,12 @@ class LogWriter:
                 return [Backfill(self._fills, key, older.first, base - 1, sources)]
         if len(ranges) < 2 or any(self._bases.get(member.key, ranges[-1].first) > older.first for member in self.members):
             return []
-        self._merge = self.record._replace(ranges=merged(ranges))
-        return [WriteRecordEffect(self.version, self._merge)]
+        self._merge = self.record._replace(ranges=ensemble.merged(ranges))
+        return [writer_events.WriteRecordEffect(self.version, self._merge)]
 
     # ------------------------------------------------------------------ time
 
-    def _on_tick(self, now_ms: int) -> list[Effect]:
+    def _on_tick(self, now_ms: int) -> list[writer_events.Effect]:
         self._now_ms = now_ms
         if self._committed_at_tick != self.committed or self.committed == self.last_index:
             self._committed_at_tick = self.committed

@@ -26,22 +26,11 @@ from trilogue.actors.protocol.errors import ProtocolError
 from trilogue.actors.protocol.format.frames import decode_frame
 from trilogue.actors.protocol.format.marks import BACKUP_WRITER, SET_BACK_EPOCH
 from trilogue.actors.protocol.limits import Limits
+from trilogue.actors.protocol.replication import writer_events
 from trilogue.actors.protocol.replication.ensemble import ReplicationOptions
 from trilogue.actors.protocol.replication.log_writer import LogWriter
 from trilogue.actors.protocol.replication.partition_record import PartitionRecord, Range, Replica
-from trilogue.actors.protocol.replication.writer_events import (
-    Backfill,
-    BackfillDoneEvent,
-    FencedEvent,
-    Frame,
-    RecordWriteResultEvent,
-    SendFenceEffect,
-    StoreLostEvent,
-    StoreUpEvent,
-    WriteRecordEffect,
-    WriterStoppedEffect,
-    WriterTickEvent,
-)
+from trilogue.actors.protocol.replication.writer_events import Backfill, Frame, SendFenceEffect
 from trilogue.wire import FenceResponse
 
 
@@ -108,27 +97,27 @@ class NoRecordEffect(NamedTuple):
 
 
 type Event = (
-    StoreUpEvent
-    | StoreLostEvent
+    writer_events.StoreUpEvent
+    | writer_events.StoreLostEvent
     | RecordReadEvent
     | HeartbeatReportEvent
-    | RecordWriteResultEvent
-    | FencedEvent
+    | writer_events.RecordWriteResultEvent
+    | writer_events.FencedEvent
     | FenceRefusedEvent
-    | BackfillDoneEvent
+    | writer_events.BackfillDoneEvent
     | FramesFetchedEvent
-    | WriterTickEvent
+    | writer_events.WriterTickEvent
 )
 type Effect = (
     ReadRecord
     | QueryHeartbeatEffect
-    | WriteRecordEffect
+    | writer_events.WriteRecordEffect
     | SendFenceEffect
     | Backfill
     | Fetch
     | TookOverEffect
     | NoRecordEffect
-    | WriterStoppedEffect
+    | writer_events.WriterStoppedEffect
 )
 
 
@@ -198,11 +187,11 @@ class Takeover:
 
     def handle(self, event: object) -> list[Effect]:
         match event:
-            case StoreUpEvent(member, machine):
+            case writer_events.StoreUpEvent(member, machine):
                 self._up[member.key] = member
                 self._machines[member.key] = machine
                 return self._on_up(member)
-            case StoreLostEvent(store):
+            case writer_events.StoreLostEvent(store):
                 self._up.pop(store, None)
                 self._heard.pop(store, None)
                 if self._phase is _TakeoverPhase.FETCH and store == self._source:
@@ -213,19 +202,19 @@ class Takeover:
             case HeartbeatReportEvent(store):
                 self._heard[store] = event
                 return self._claim_if_silent()
-            case RecordWriteResultEvent(version, text):
+            case writer_events.RecordWriteResultEvent(version, text):
                 return self._on_settled(version, text)
-            case FencedEvent(store, answer):
+            case writer_events.FencedEvent(store, answer):
                 if self._phase is _TakeoverPhase.FENCE:
                     self._answers[store] = answer
                 return self._decide_if_enough()
-            case BackfillDoneEvent(_, store) if self._phase is _TakeoverPhase.FENCE and store in self._up:
+            case writer_events.BackfillDoneEvent(_, store) if self._phase is _TakeoverPhase.FENCE and store in self._up:
                 return [SendFenceEffect(store, self.epoch)]  # Fence the store again to learn what it holds after the backfill.
             case FenceRefusedEvent(store, text):
                 return self._end(f"{store} refuses the fence: {text}")
             case FramesFetchedEvent(frames):
                 return self._on_fetched(frames)
-            case WriterTickEvent(now_ms):
+            case writer_events.WriterTickEvent(now_ms):
                 return self._on_tick(now_ms)
             case _:
                 return []  # The event is meant for a different phase.
@@ -236,7 +225,7 @@ class Takeover:
 
     def _end(self, text: str) -> list[Effect]:
         self._phase = _TakeoverPhase.DONE
-        return [WriterStoppedEffect(text)]
+        return [writer_events.WriterStoppedEffect(text)]
 
     def _on_up(self, member: Replica) -> list[Effect]:
         if self._phase is _TakeoverPhase.LISTEN and self._is_last_replica(member):
@@ -308,7 +297,7 @@ class Takeover:
         self._enter(_TakeoverPhase.CLAIM)
         claim = PartitionRecord(self.epoch, self._writer, self._address, self._record.ranges)
         self._record = claim
-        return [WriteRecordEffect(self._version, claim)]
+        return [writer_events.WriteRecordEffect(self._version, claim)]
 
     def _on_settled(self, version: int, text: str) -> list[Effect]:
         if self._phase is not _TakeoverPhase.CLAIM:

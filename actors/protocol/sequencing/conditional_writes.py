@@ -24,15 +24,8 @@ from trilogue.actors.protocol.format.records import Alias, Numbered, Run, Trimme
 from trilogue.actors.protocol.format.refusals import Code
 from trilogue.actors.protocol.ids import OUTBOX_ID_HEX_DIGITS, check_sender_id, check_session, partition_of
 from trilogue.actors.protocol.invariants import require
-from trilogue.actors.protocol.sequencing.sequencer_events import (
-    WRITTEN_BODIES,
-    WRITTEN_KEYS,
-    AckedEffect,
-    Effect,
-    RefusedEffect,
-    Retry,
-    RunRefusal,
-)
+from trilogue.actors.protocol.sequencing import sequencer_events
+from trilogue.actors.protocol.sequencing.sequencer_events import WRITTEN_BODIES, WRITTEN_KEYS, RunRefusal
 
 SHARED_ID: Final = "0" * OUTBOX_ID_HEX_DIGITS
 """Takes the place of the outbox id in conditional writes, so that all clients with one sender name share a sender_id."""
@@ -82,9 +75,9 @@ class PendingWrite:
         if not 0 < len(self._places) == len(runs):
             raise ProtocolError("a WRITE must have at least one run, and at most one per sender and session")
 
-    def take(self, answer: AckedEffect | RefusedEffect) -> bool:
+    def take(self, answer: sequencer_events.AckedEffect | sequencer_events.RefusedEffect) -> bool:
         """Record a response, and return whether all runs now have an outcome."""
-        if isinstance(answer, AckedEffect):
+        if isinstance(answer, sequencer_events.AckedEffect):
             self._acked(answer.acks)
         else:
             self._refused(answer.refusals)
@@ -138,12 +131,12 @@ def originals_in(records: Iterable[Numbered]) -> dict[int, Original]:
     return originals
 
 
-def resolve_write(retry: Retry, records: list[Numbered] | None) -> list[Effect]:
+def resolve_write(retry: sequencer_events.Retry, records: list[Numbered] | None) -> list[sequencer_events.Effect]:
     """Return the responses to the retry of a conditional write. `records` is None if no store could be read."""
     session, sender_id = retry.session, retry.sender_id
     if records is None:
         refusal = RunRefusal(session, sender_id, retry.first_n, len(retry.bodies), Code.UNAVAILABLE, UNREAD_TEXT, retry.first_n)
-        return [RefusedEffect(retry.source, [refusal])]
+        return [sequencer_events.RefusedEffect(retry.source, [refusal])]
     originals = originals_in(records)
     acks: list[tuple[str, str, int, int, int, int]] = []
     refusals: list[RunRefusal] = []
@@ -153,8 +146,8 @@ def resolve_write(retry: Retry, records: list[Numbered] | None) -> list[Effect]:
             refusals.append(RunRefusal(session, sender_id, n, 1, Code.CONFLICTING_RETRY, CONFLICT_TEXT.format(n), n))
         else:
             acks.append((session, sender_id, n, 1, originals[n].seq, True))
-    effects: list[Effect] = [AckedEffect(retry.source, acks)] if acks else []
-    return effects + ([RefusedEffect(retry.source, refusals)] if refusals else [])
+    effects: list[sequencer_events.Effect] = [sequencer_events.AckedEffect(retry.source, acks)] if acks else []
+    return effects + ([sequencer_events.RefusedEffect(retry.source, refusals)] if refusals else [])
 
 
 def invalid_names_refusal(

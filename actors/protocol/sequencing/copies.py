@@ -13,32 +13,16 @@ from operator import itemgetter
 from typing import Any, Final, NamedTuple
 
 from trilogue import wire
+from trilogue.actors.protocol import ids
 from trilogue.actors.protocol.errors import ProtocolError, UsageError
 from trilogue.actors.protocol.format.idempotency_keys import KnownKey, digest_of
 from trilogue.actors.protocol.format.records import BODIES, FIRST_SEQ, GONE, KEYED, KIND, RUN, SESSION, TRIM, Properties
-from trilogue.actors.protocol.ids import (
-    OUTBOX_ID_HEX_DIGITS,
-    RELAYED,
-    check_key,
-    check_sender_id,
-    check_writable,
-    follows,
-    has_epochs,
-    is_streamed,
-    sender_id_of,
-)
+from trilogue.actors.protocol.ids import check_key, check_sender_id, check_writable, has_epochs, is_streamed
 from trilogue.actors.protocol.limits import TIME_END_US, Limits
-from trilogue.actors.protocol.sequencing.placements import (
-    IMPORT_SENDER,
-    PLACED_RECORD_BYTES,
-    PLACED_SEQ_MAX,
-    PlacedMessage,
-    placed_messages_of,
-    records_of_messages,
-    size_of,
-)
+from trilogue.actors.protocol.sequencing import placements
+from trilogue.actors.protocol.sequencing.placements import PLACED_SEQ_MAX, PlacedMessage, size_of
 
-GAP_SENDER_ID: Final = sender_id_of(IMPORT_SENDER, RELAYED.ljust(OUTBOX_ID_HEX_DIGITS, "a"))
+GAP_SENDER_ID: Final = ids.sender_id_of(placements.IMPORT_SENDER, ids.RELAYED.ljust(ids.OUTBOX_ID_HEX_DIGITS, "a"))
 """It looks like a mutation's id for the same reason as the marker of a placement."""
 
 
@@ -69,12 +53,12 @@ class Copy(NamedTuple):
     def size_bytes(self) -> int:
         """An upper bound on the size of the copy's records in a frame."""
         keys_bytes = sum([len(key.encode()) + 3 for key in self.keys if key]) if self.keys else 0
-        return 2 * PLACED_RECORD_BYTES + keys_bytes + size_of(self.messages)
+        return 2 * placements.PLACED_RECORD_BYTES + keys_bytes + size_of(self.messages)
 
 
 def copies_of(items: Sequence[wire.CopyFields], limits: Limits) -> list[Copy]:
     """Return a request's copies. Raises `ProtocolError` if one is invalid."""
-    placed = placed_messages_of([one for item in items for one in item[3]])
+    placed = placements.placed_messages_of([one for item in items for one in item[3]])
     copies, end = [], 0
     for session, first_seq, stored_at_us, own, keys, digest, producer_id, first_n in items:
         messages = placed[end : (end := end + len(own))]
@@ -122,10 +106,10 @@ def decide_copy(copy: Copy, head: int, last_n: Mapping[str, int], properties: Pr
         keyed = [] if messages else [[gone - 1, keys[0], digest]]
         records.append((GONE, session, GAP_SENDER_ID, gap_n + 1, head + 1, now_us, gone, keyed))
         records.append((TRIM, session, head + gone + 1, now_us))
-    if producer_id and follows(producer_id, last_n.get(producer_id, 0), first_n):
+    if producer_id and ids.follows(producer_id, last_n.get(producer_id, 0), first_n):
         messages = [one._replace(sender_id=producer_id) for one in messages]
         numbers[producer_id] = first_n - 1
-    placed, properties = records_of_messages(session, first_seq, messages, last_n, numbers, properties, now_us)
+    placed, properties = placements.records_of_messages(session, first_seq, messages, last_n, numbers, properties, now_us)
     if is_streamed(producer_id):
         numbers.pop(producer_id, None)  # A session's state has no numbers of streams.
     if not keys:

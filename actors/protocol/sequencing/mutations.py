@@ -27,22 +27,11 @@ from typing import Any, Final, NamedTuple
 
 from trilogue import wire
 from trilogue.actors.protocol.errors import InvalidBatch, MessageTooLarge, ProtocolError
+from trilogue.actors.protocol.format import records as record_format
 from trilogue.actors.protocol.format.body_forms import FORM_REVISION_MAX, FORM_SENDER_ID, BodyForm, form_numbers
 from trilogue.actors.protocol.format.grants import is_revocation
 from trilogue.actors.protocol.format.headers import CLIENT_HEADER, check_packed, drops_headers, unpack_headers
-from trilogue.actors.protocol.format.records import (
-    CLEARED,
-    EDIT,
-    REVISED,
-    RUN,
-    SKIP,
-    TRIM,
-    Numbered,
-    Properties,
-    Run,
-    Skip,
-    TrimmedRun,
-)
+from trilogue.actors.protocol.format.records import Numbered, Properties, Run, Skip, TrimmedRun
 from trilogue.actors.protocol.format.stored_kinds import stored_kind_of
 from trilogue.actors.protocol.ids import EPOCH_NUMBERS, HIDDEN, follows, has_epochs
 from trilogue.actors.protocol.limits import CONTENT_TYPE_BYTES_MAX, TIME_END_US, Limits
@@ -220,27 +209,27 @@ def decide(
         return before, []
     if outcome := _refusal(mutation, before):
         return before._replace(outcome=outcome), []
-    records: list[tuple[Any, ...]] = [(SKIP, session, sender_id, n, now_us)]
+    records: list[tuple[Any, ...]] = [(record_format.SKIP, session, sender_id, n, now_us)]
     seq = 0
     revision = properties.revision + 1
-    kind = REVISED
+    kind = record_format.REVISED
     if _is_partial_deletion(mutation, head):
-        kind = CLEARED
+        kind = record_format.CLEARED
         properties = properties._replace(after=mutation.seq, revision=revision)
-        records.append((TRIM, session, mutation.seq + 1, now_us))
+        records.append((record_format.TRIM, session, mutation.seq + 1, now_us))
     elif action == DELETE:
         properties = Properties(after=head, life=properties.life + 1, revision=revision)
-        records.append((TRIM, session, head + 1, now_us))
+        records.append((record_format.TRIM, session, head + 1, now_us))
     elif action == REPLACE:
         properties = properties._replace(revision=revision)
         if mutation.form and body is not None and revision <= FORM_REVISION_MAX:
-            records.append((SKIP, session, FORM_SENDER_ID, form_numbers(revision)[mutation.form], now_us))
-        records.append((EDIT, session, mutation.seq, revision, now_us, body))
+            records.append((record_format.SKIP, session, FORM_SENDER_ID, form_numbers(revision)[mutation.form], now_us))
+        records.append((record_format.EDIT, session, mutation.seq, revision, now_us, body))
     else:
         if bodies := mutation.bodies:
             seq = head + 1
             head += len(bodies)
-            records = [(RUN, session, sender_id, n, seq, now_us, [sent_at_us] * len(bodies), bodies)]
+            records = [(record_format.RUN, session, sender_id, n, seq, now_us, [sent_at_us] * len(bodies), bodies)]
             if mutation.has_headers:
                 records[0] += ([headers for _, headers in mutation.batch] or [mutation.headers],)
         if action == CREATE or mutation.closes:

@@ -23,41 +23,16 @@ from operator import add
 from typing import Any, Final, NamedTuple
 
 from trilogue import wire
+from trilogue.actors.protocol.format import idempotency_keys
+from trilogue.actors.protocol.format import records as record_format
 from trilogue.actors.protocol.format.blocks import as_stored
-from trilogue.actors.protocol.format.idempotency_keys import (
-    NO_MESSAGE,
-    UNREAD_HEADERS,
-)
-from trilogue.actors.protocol.format.records import (
-    BODIES,
-    CLEARED,
-    EXPIRY,
-    FLOOR,
-    GONE,
-    KEYED,
-    KIND,
-    REVISED,
-    RUN,
-    SENDER_ID,
-    SESSION,
-    TRIM,
-    ClockJumps,
-    Fold,
-    Revised,
-    TrimmedRun,
-    Unnumbered,
-)
+from trilogue.actors.protocol.format.idempotency_keys import UNREAD_HEADERS
+from trilogue.actors.protocol.format.records import BODIES, CLEARED, GONE, KEYED, KIND, REVISED, RUN, SENDER_ID, SESSION, Fold
 from trilogue.actors.protocol.format.refusals import Code
 from trilogue.actors.protocol.ids import KEY_BYTES_MAX, STREAMS, has_epochs, partition_of
 from trilogue.actors.protocol.limits import KIB, Limits
-from trilogue.actors.protocol.sequencing.conditional_writes import (
-    checked_sender_id,
-    gap_or_closed_refusal,
-    invalid_names_refusal,
-    resolve_write,
-    too_large,
-    unavailable,
-)
+from trilogue.actors.protocol.sequencing import conditional_writes, session_cache
+from trilogue.actors.protocol.sequencing.conditional_writes import gap_or_closed_refusal, invalid_names_refusal, unavailable
 from trilogue.actors.protocol.sequencing.copies import Copy, decide_copy
 from trilogue.actors.protocol.sequencing.message_cache import Tails
 from trilogue.actors.protocol.sequencing.mutations import Mutation, MutationOutcome, MutationResult, decide
@@ -88,13 +63,7 @@ from trilogue.actors.protocol.sequencing.sequencer_events import (
     WrittenEvent,
     extras_of,
 )
-from trilogue.actors.protocol.sequencing.session_cache import (
-    InMemory,
-    ParkedSubmission,
-    SessionState,
-    SessionStates,
-    with_expired_keys_unused,
-)
+from trilogue.actors.protocol.sequencing.session_cache import SessionState, with_expired_keys_unused
 from trilogue.actors.protocol.sequencing.streams import Streams, StreamState
 from trilogue.actors.protocol.sequencing.submissions import Refusals, Submission
 from trilogue.actors.protocol.timing.log_clock import Times
@@ -128,7 +97,7 @@ class Sequencer:
         tails: Tails | None = None,
     ) -> None:
         self._tails = Tails() if tails is None else tails
-        self._states = SessionStates(limits, committed)
+        self._states = session_cache.SessionStates(limits, committed)
         # The names of sessions that may exist but are not cached. The shell adds the names from the inherited log.
         self.uncached_names = self._states.uncached
         self._partition = partition
@@ -153,7 +122,7 @@ class Sequencer:
         """How often the cache of sessions has overflowed."""
         return self._states.eviction_passes
 
-    def count(self) -> InMemory:
+    def count(self) -> session_cache.InMemory:
         """Recount the cached sessions, senders and keys, for tests. Raises `InvariantBroken` if the running counts differ."""
         return self._states.count()
 
@@ -168,7 +137,7 @@ class Sequencer:
             case RecalledEvent(retry, records) if type(retry.source) is Submission:
                 return [*self.streams.recalled(retry, records), *self._states.ask()]
             case RecalledEvent(retry, records):
-                return resolve_write(retry, records)
+                return conditional_writes.resolve_write(retry, records)
             case HeadsRequestedEvent(waiter, sessions):
                 return [*self._states.want(waiter, sessions), *self._states.ask()]
             case LookupResultEvent():
@@ -237,7 +206,7 @@ class Sequencer:
             if (state := self._state_for(source, run, write_id, refusals)) is None:
                 return
             if retried := max(0, min(len(bodies), state.last_n[sender_id] - first_n + 1)):
-                is_foreign = write_id is not None and not (state.keys or {}).get(write_id, NO_MESSAGE).seq
+                is_foreign = write_id is not None and not (state.keys or {}).get(write_id, idempotency_keys.NO_MESSAGE).seq
                 effects += self._retry(Retry(source, session, sender_id, first_n, bodies[:retried], is_foreign))
                 first_n += retried
                 sent_at_us, bodies, headers = sent_at_us[retried:], bodies[retried:], headers and headers[retried:]
@@ -269,7 +238,7 @@ class Sequencer:
     ) -> tuple[int, int]:
         """Return the count and the size of a run's first messages that are within the limits, and refuse the others."""
         sizes = [*map(add, map(len, bodies), map(len, headers))] if headers else [*map(len, bodies)]
-        oversized = too_large(session, sender_id, first_n, sizes, self._limits.body_bytes_max)
+        oversized = conditional_writes.too_large(session, sender_id, first_n, sizes, self._limits.body_bytes_max)
         refusals += oversized
         count = oversized[0].first_n - first_n if oversized else len(sizes)
         size = sum(sizes[:count]) + MESSAGE_OVERHEAD_BYTES * count + RECORD_OVERHEAD_BYTES
@@ -290,14 +259,14 @@ class Sequencer:
             refusals.append(refusal)
             return None
         states = self._states
-        state = states.admit(session, checked_sender_id(sender_id))
+        state = states.admit(session, conditional_writes.checked_sender_id(sender_id))
         # The id of a write whose number is free is unused.
         keys = [write_id] if write_id and (state is None or first_n <= state.last_n[sender_id]) else []
         if state is not None and not any(states.lacking_keys(session, state, keys)):
             return state
         size = sum(len(item or b"") for column in (bodies, *extras) for item in column or ())
         size += MESSAGE_OVERHEAD_BYTES * len(bodies) + RECORD_OVERHEAD_BYTES
-        states.park(session, ParkedSubmission(source, run, size, (sender_id,), keys))
+        states.park(session, session_cache.ParkedSubmission(source, run, size, (sender_id,), keys))
         return None
 
     def _retry(self, retry: Retry) -> list[Effect]:
@@ -323,7 +292,7 @@ class Sequencer:
         state = states.find(session)
         size = mutation.size_bytes + (4 if mutation.form else 3) * RECORD_OVERHEAD_BYTES
         if state is None or session in states.awaited or (sender_id and not state.whole and sender_id not in state.last_n):
-            states.park(session, ParkedSubmission(source, mutation, size, [sender_id] if sender_id else []))
+            states.park(session, session_cache.ParkedSubmission(source, mutation, size, [sender_id] if sender_id else []))
             return [*states.ask()]
         now_us = self.queue.advance_clock(now_us)
         answer, records = decide(mutation, state.last_seq, state.last_n.get(sender_id, 0), state.properties, now_us)
@@ -349,7 +318,7 @@ class Sequencer:
         state = states.find(session)
         sender_ids = [*placement.sender_ids]
         if state is None or session in states.awaited or not (state.whole or state.last_n.keys() >= {*sender_ids}):
-            states.park(session, ParkedSubmission(source, placement, size, sender_ids))
+            states.park(session, session_cache.ParkedSubmission(source, placement, size, sender_ids))
             return [*states.ask()]
         now_us = self.queue.advance_clock(now_us)
         decision = decide_placement(
@@ -412,8 +381,8 @@ class Sequencer:
         self._queue(response.mutation.session, state, records, size_bytes)
         return self._after_commit(state.last_record, response)
 
-    def _note(self, waiter: Any, record: Unnumbered) -> None:
-        if isinstance(record, ClockJumps):
+    def _note(self, waiter: Any, record: record_format.Unnumbered) -> None:
+        if isinstance(record, record_format.ClockJumps):
             self.queue.jumps = record.jumps
         size = RECORD_OVERHEAD_BYTES + (len(record.packed) + 4 * len(record.session) if isinstance(record, Fold) else 0)
         self.queue.add(record._replace(stored_at_us=self.queue.advance_clock(record.stored_at_us)), size, _Noted(waiter))
@@ -545,15 +514,15 @@ class Sequencer:
         self._tails.drop(session)
         state = self._states.hot[session]
         if record[KIND] == GONE:
-            gone = TrimmedRun._make(record)
+            gone = record_format.TrimmedRun._make(record)
             state.committed_seq = gone.first_seq + gone.messages - 1
         else:
-            state.deleted_upto = Revised._make(record).properties.after
+            state.deleted_upto = record_format.Revised._make(record).properties.after
         return RevisionChangedEffect(session, is_gap=record[KIND] == GONE)
 
     def _noted(self, record: tuple[Any, ...]) -> None:
         """Drop the cached messages that a committed trim or low watermark removes."""
-        if record[KIND] == TRIM:
+        if record[KIND] == record_format.TRIM:
             self._tails.drop(record[SESSION])
-        elif record[KIND] in (FLOOR, EXPIRY):
+        elif record[KIND] in (record_format.FLOOR, record_format.EXPIRY):
             self._tails.clear()

@@ -40,26 +40,12 @@ from trilogue.actors.protocol.format.records import ALIAS, NO_PROPERTIES, SKIP, 
 from trilogue.actors.protocol.format.refusals import Code
 from trilogue.actors.protocol.ids import STREAMS, has_random_id, partition_of, stream_id_of
 from trilogue.actors.protocol.limits import Limits
-from trilogue.actors.protocol.sequencing.conditional_writes import (
-    CONFLICT_TEXT,
-    UNKNOWN_STATE_TEXT,
-    UNREAD_TEXT,
-    closed_text,
-    elsewhere_text,
-    originals_in,
-)
+from trilogue.actors.protocol.sequencing import conditional_writes, sequencer_events
+from trilogue.actors.protocol.sequencing.conditional_writes import CONFLICT_TEXT, closed_text, elsewhere_text
 from trilogue.actors.protocol.sequencing.former_numbers import NO_ROW, new_rows_of, predecessors_of
 from trilogue.actors.protocol.sequencing.record_queue import RECORD_OVERHEAD_BYTES, RecordQueue
 from trilogue.actors.protocol.sequencing.restricted_calls import has_call, is_call, key_to_use, own_key, with_key_use
-from trilogue.actors.protocol.sequencing.sequencer_events import (
-    Effect,
-    LookupEffect,
-    PostponedEffect,
-    RecallEffect,
-    Retry,
-    Source,
-    StoredSessionState,
-)
+from trilogue.actors.protocol.sequencing.sequencer_events import Effect, PostponedEffect, Retry
 from trilogue.actors.protocol.sequencing.session_cache import SessionState, SessionStates
 from trilogue.actors.protocol.sequencing.submissions import Refusals, Submission, invalid_names, oversized
 from trilogue.wire import REPEATED_KEY, Batch, RowNote, SessionStateQuery
@@ -111,10 +97,10 @@ class Streams:
         self._unknown: dict[str, StreamState] = {}  # Those whose last numbers must be looked up.
         self._former = StreamState("")  # Orders the submissions that may store rows under their former numbers.
         self._is_asking = False
-        self._unanswered: set[tuple[Source, int]] = set()
+        self._unanswered: set[tuple[sequencer_events.Source, int]] = set()
         self._due: deque[tuple[int, Submission]] = deque()  # Each waits for the commit of a position.
 
-    def submit(self, source: Source, message: wire.Submit, refusals: Refusals) -> list[Effect]:
+    def submit(self, source: sequencer_events.Source, message: wire.Submit, refusals: Refusals) -> list[Effect]:
         """Take a SUBMIT that `check_submit` has accepted."""
         if (source, message.id) in self._unanswered:
             return []
@@ -182,11 +168,11 @@ class Streams:
         if one.recalling:
             before = [] if one.stream.id else [*predecessors_of(one)]
             one.recalling += len(before)
-            return [*map(RecallEffect, [*_retries_of(one), *before])]
+            return [*map(sequencer_events.RecallEffect, [*_retries_of(one), *before])]
         self._unanswered.discard((one.asker, one.id))
         return [one.answer()]
 
-    def postpone(self, stream: StreamState, text: str = UNKNOWN_STATE_TEXT) -> list[Effect]:
+    def postpone(self, stream: StreamState, text: str = conditional_writes.UNKNOWN_STATE_TEXT) -> list[Effect]:
         """Refuse all of the stream's waiting submissions for now, because no store has responded."""
         return [self._postpone_first(stream, Code.UNAVAILABLE, text) for _ in range(len(stream.queue))]
 
@@ -215,9 +201,9 @@ class Streams:
             return []
         self._is_asking = True
         asked = SessionStateQuery(STREAMS, [*islice(self._unknown, self._limits.states_names_max)], [])
-        return [LookupEffect(self._queue.committed if self.has_copies else self._covers_upto, [asked])]
+        return [sequencer_events.LookupEffect(self._queue.committed if self.has_copies else self._covers_upto, [asked])]
 
-    def looked_up(self, asked: SessionStateQuery, told: StoredSessionState | None) -> list[Effect]:
+    def looked_up(self, asked: SessionStateQuery, told: sequencer_events.StoredSessionState | None) -> list[Effect]:
         """Take the last numbers of some streams, or None if no store has responded."""
         self._is_asking = False
         effects: list[Effect] = []
@@ -250,8 +236,8 @@ class Streams:
         if not stream.queue or stream.queue[0] is not one:
             return []
         if records is None:
-            return self.postpone(stream, UNREAD_TEXT)
-        originals = originals_in(records)
+            return self.postpone(stream, conditional_writes.UNREAD_TEXT)
+        originals = conditional_writes.originals_in(records)
         for n, body in enumerate(retry.bodies, retry.first_n):
             if not stream.id and n in originals:
                 one.found.add((retry.session, retry.sender_id, n))

@@ -177,6 +177,8 @@ def test_every_metric_in_the_dashboard_and_alerts_is_exported_with_and_without_r
         running(system, "handlers run shop:app --workers 1"),
         running(system, "gateway --port 0"),
         running(system, "metrics --listen 127.0.0.1:0") as printed,
+        SyncClient(token=system.token, tls="certs/ours/clients/ann") as client,
+        client.follow("room-*", name="indexer"),
     ):
         jobs = {
             "ray": {"static_configs": [node], "authorization": {"credentials_file": str(system.data / "ray_token")}},

@@ -340,13 +340,13 @@ def _absorb_by_index(self: Any, absorb: Any = PartitionState.absorb) -> None:
 def _any_join(self: Any, event: Any, join: Any = StoreState._join) -> list[Any]:
     state = self.partition(event.partition)
     if state.obeys(event.epoch, event.writer):
-        event = event._replace(number=state.joins + 1)
+        event = structs.replace(event, number=state.joins + 1)
     effects: list[Any] = join(self, event)
     return effects
 
 
 def _nothing_vouched(self: Any, event: Any, join: Any = StoreState._join) -> list[Any]:
-    effects: list[Any] = join(self, event._replace(intervals=[]))
+    effects: list[Any] = join(self, structs.replace(event, intervals=[]))
     return effects
 
 
@@ -571,8 +571,8 @@ def _time_from_lookup(self: Any, session: str, state: Any, key: str, known: Any,
 
 
 def _without_keys(self: Any, *arguments: Any, contents_of: Any = FileOutbox._contents_of) -> Any:
-    saved = contents_of(self, *arguments)
-    return saved and structs.replace(saved, messages=structs.replace(saved.messages, keys=None))
+    saved, rows = contents_of(self, *arguments)
+    return structs.replace(saved, messages=structs.replace(saved.messages, keys=None)), rows
 
 
 def _each_key_alone(self: Any, rows: Any, sessions: Any, keys: Any, found: Any, sort: Any = SessionStates.sort_keys) -> Any:
@@ -634,7 +634,7 @@ def _confirmed_at_once(self: Any, record: Any, then: Callable[[], None] = lambda
 def _jump_over_what_is_gone(self: Any, session: str, after: int, first_available: int) -> list[Any]:
     for place in self._pages.get((session, after), []):
         place.at = first_available - 1
-    effects: list[Any] = self.handle(subscriptions.PageReadEvent(session, after, [], first_available))
+    effects: list[Any] = self.handle(subscriptions.PageReadEvent(session, after, None, first_available))
     return effects
 
 

@@ -9,13 +9,14 @@ from zlib import crc32
 
 from simulated.scheduler import Link, Process
 from trilogue import wire
-from trilogue.actors.index.disk_index import DiskIndex
+from trilogue.actors.index.disk_index import DiskIndex, DiskIndexDamaged
 from trilogue.actors.index.entries import RecordLocation
 from trilogue.actors.index.manager import IndexManager
 from trilogue.actors.protocol.format import compacted_frame as compaction
 from trilogue.actors.protocol.format.blocks import reader_batch_of
 from trilogue.actors.protocol.format.compacted_frame import find_record, header_of
 from trilogue.actors.protocol.format.refusals import Code
+from trilogue.actors.protocol.invariants import InvariantBroken
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.storage.partition_state import Fence, Interval
 from trilogue.actors.protocol.storage.store_state import (
@@ -291,7 +292,10 @@ class StoreProcess(Process):
                     source.send(wire.Reply(request, int(Code.UNAVAILABLE), "not here yet"))
                     return
                 self.indexes.advance(PARTITION, upto, self._frame, FOR_EVER)
-                source.send(wire.Reply(request, 0, self._read(message, upto)))
+                try:
+                    source.send(wire.Reply(request, 0, self._read(message, upto)))
+                except DiskIndexDamaged as damage:  # A real store would rebuild it, but no fault here damages an index.
+                    raise InvariantBroken(str(damage)) from damage
                 self.indexes.tidy(next(self._steps) + INDEX_STEPS, rest=True)
 
     def is_whole(self, upto: int) -> bool:

@@ -313,6 +313,13 @@ async def from_ray() -> DiscoveredSystem | None:
     match where:
         case {"addresses": [_, *_] as addresses, "token": str(token)}:
             found = DiscoveredSystem([*map(str, addresses)], token, "the Supervisor", str(where.get("tls", "")))
-            remember(found, namespace)
+            remember(found, namespace, token_file if _has_token(token_file := where.get("token_file", ""), token) else "")
             return found
     return None
+
+
+def _has_token(path: str, token: str) -> bool:
+    """Return whether this machine has the system's token file. If so, no record for descendants needs a copy of the token."""
+    with contextlib.suppress(NotAuthorized):
+        return read_token(path) == token
+    return False

@@ -194,12 +194,12 @@ class Supervisor:
         return self._state.address
 
     async def where(self) -> dict[str, Any]:
-        """Return the discovery record for clients: {"addresses", "token", "tls", "cluster", "actors"}."""
+        """Return the discovery record for clients: {"addresses", "token", "token_file", "tls", "cluster", "actors"}."""
         await self.ready()
         actors = self._state.addresses
         record = self._state.desired.record
-        token = "\n".join(self._state.trust.tokens())
-        return {"addresses": [*actors.values()], "token": token, "tls": record.tls, "cluster": record.cluster, "actors": actors}
+        access = {"token": "\n".join(self._state.trust.tokens()), "token_file": str(Path(self._state.desired.data, "token"))}
+        return {"addresses": [*actors.values()], **access, "tls": record.tls, "cluster": record.cluster, "actors": actors}
 
     async def desired(self) -> Desired:
         return self._state.desired

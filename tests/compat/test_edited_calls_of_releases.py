@@ -37,7 +37,10 @@ class Plan:
         extras = [*Extra][:: -1 if stage % 2 else 1]
         assert [await wallet.add(one) for one in extras] == [one.name for one in extras]
         for month in range(4):
-            getattr(wallet.charge, "send", wallet.charge)(100 * price)  # The release has no `send`.
+            if hasattr(ctx, "patched") and ctx.patched(f"start {month}"):  # This is the changelog's step.
+                await wallet.charge.start(100 * price)
+            else:
+                getattr(wallet.charge, "send", wallet.charge)(100 * price)  # The release has no `send`.
             receipts.append(await wallet.charge(price))
             if month == stage < 3:
                 os._exit(0)

@@ -50,7 +50,10 @@ class Move:
                 await pack(f"refuse {stage}")
             except KeyError as error:
                 seen.append(error.args)
-            getattr(van.load, "send", van.load)(f"rug {stage}")  # The release has no `send`.
+            if hasattr(ctx, "patched") and ctx.patched(f"start {stage}"):  # This is the changelog's step.
+                await van.load.start(f"rug {stage}")
+            else:
+                getattr(van.load, "send", van.load)(f"rug {stage}")  # The release has no `send`.
             seen.append(await van.load(f"clock {stage}", time.time()))
             seen += await asyncio.gather(van.load(f"bed {stage}"), van.load(f"desk {stage}"))
             await pack(f"sign {stage}")

@@ -211,14 +211,13 @@ def of_one_session(parts: Sequence[ReaderBatch]) -> ReaderBatch:
 def sessions_in(messages: Messages) -> set[str]:
     found = set[str]()
     for one in messages:
-        if type(sessions := one.sessions if isinstance(one, Batch) else one[SESSION]) is list:
-            found.update(sessions)
-        else:
+        if isinstance(sessions := one.sessions if isinstance(one, Batch) else one[SESSION], str):
             found.add(sessions)
+        else:
+            found.update(sessions)
     return found
 
 
-def stored_time_of(one: Any) -> int:
+def stored_time_of(one: Any) -> Any:
     """Return the time of a run, or of a batch that was numbered at once."""
-    time_us: int = one.stored_at_us if type(one) is Batch else one[STORED_AT_US]
-    return time_us
+    return one.stored_at_us if type(one) is Batch else one[STORED_AT_US]

@@ -85,7 +85,7 @@ export async function rejoin() {
 /** Moves the view to the first unread message. @param {Chat} open @param {Room} room */
 function seekUnread(open, room) {
   const first = Math.max(positionOf(room) + 1, room.firstSeq)
-  const end = first + PAGE_MESSAGES - CONTEXT_MESSAGES - 1
+  const end = Math.max(first - CONTEXT_MESSAGES, room.firstSeq) + PAGE_MESSAGES - 1
   Object.assign(open, { firstUnread: first, seeksUnread: true, count: PAGE_MESSAGES, end: end < room.lastSeq ? end : null })
 }
 

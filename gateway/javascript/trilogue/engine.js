@@ -167,10 +167,12 @@ export class Engine {
 
   #lead() {
     this.#setState("connecting")
+    this.presence.setLeader(true)
     this.#leader = new Leader(this.gateway, this.database, this.#setState.bind(this), error => this.#report(error))
   }
 
   #follow() {
+    this.presence.setLeader(false)
     this.#leader?.stop()
     this.#leader = undefined
   }

@@ -1,4 +1,5 @@
 // Watches who is connected in some rooms, over one event stream. If a proxy buffers that, it asks every few seconds instead.
+// So does every tab but the leader, because all tabs share six connections to the gateway, and sends need one.
 
 /** @import { Gateway } from "./gateway.js" */
 
@@ -18,7 +19,8 @@ export class Presence {
   /** The connected members of each watched room. @type {Map<string, Set<string>>} */
   #rooms = new Map()
   #watch = new AbortController()
-  #polls = false
+  #isBuffered = false
+  #isLeader = false
 
   /** @param {Gateway} gateway @param {AbortSignal} closed @param {(room: string) => void} changed */
   constructor(gateway, closed, changed) {
@@ -39,6 +41,21 @@ export class Presence {
     this.#clear(room)
     if (isWatched) this.#rooms.set(room, new Set())
     else this.#rooms.delete(room)
+    this.#restart()
+  }
+
+  /** @param {boolean} isLeader */
+  setLeader(isLeader) {
+    if (isLeader === this.#isLeader) return
+    this.#isLeader = isLeader
+    this.#restart()
+  }
+
+  get #polls() {
+    return this.#isBuffered || !this.#isLeader
+  }
+
+  #restart() {
     this.#watch.abort()
     const { signal } = this.#watch = controllerWith(this.#closed)
     // Several calls in a row make one request.
@@ -59,7 +76,7 @@ export class Presence {
       } catch (error) {
         if (signal.aborted) return
         for (const room of this.#rooms.keys()) this.#clear(room)
-        this.#polls ||= error instanceof SilenceError && !hasHeard && await this.#gateway.isReachable(signal)
+        this.#isBuffered ||= error instanceof SilenceError && !hasHeard && await this.#gateway.isReachable(signal)
         throw error
       }
       await new Bell().wait(signal, this.#polls ? POLL_MS : RECONNECT_MS)

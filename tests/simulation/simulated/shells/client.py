@@ -158,6 +158,7 @@ class ClientProcess(Process):
             for at, one in enumerate(parcel.columns.messages()):
                 if one.ticket not in self.outbox.refusals:
                     parcel.columns.owners[at] = OutcomeFuture(self, Posted(one.session, one.sender, one.sent_at_us))
+        self._inherited = {one for _, parcel in self.flow.parcels for one in parcel.columns.owners}
         world.at(0, self, self._connect)
         world.at(TICK_MS, self, self._tick)
 
@@ -219,9 +220,9 @@ class ClientProcess(Process):
             self.note("may_end", posted)
 
     def cancel_one(self, rng: Random) -> None:
-        """Cancel one of the pending messages, if possible."""
+        """Cancel one of the pending messages, if possible. A program has no future for one of a previous process."""
         futures = self.flow.fields[OWNER::WIDTH] + [one for _, parcel in self.flow.parcels for one in parcel.columns.owners]
-        if futures and (future := rng.choice(futures)) is not None:
+        if futures and (future := rng.choice(futures)) is not None and future not in self._inherited:
             self.note("may_end", future.posted)
             if self.deadlines.cancel(future):
                 self.world.count("client: a message was cancelled")

@@ -123,6 +123,7 @@ def test_the_gate_has_the_quick_tests_the_unit_tests_and_the_golden_files(texts,
     assert [test.id for test in tests if "quick" in test.markers and test.part != GATE] == []
 
 
+@pytest.mark.part("core")
 def test_the_part_option_divides_the_short_tests_of_a_folder():
     def ids(*options):
         return ids_in(collection(TESTS.parent, *options, "tests/model"))

@@ -136,6 +136,7 @@ def test_malformed_message_never_terminates_a_session_actor(ends: list[str], tmp
     run(work)
 
 
+@pytest.mark.part("core")
 def test_malformed_message_never_terminates_a_store(ends: list[str], tmp_path: Path) -> None:
     interval = sys.getswitchinterval()
 

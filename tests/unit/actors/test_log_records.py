@@ -3,6 +3,8 @@
 import json
 import logging
 
+import pytest
+
 from trilogue.actors.runtime.event_log import EventLog, LogRepeats
 
 TEXT = "a\x1b[2J\x85\r\u202e\nERROR forged"
@@ -38,6 +40,7 @@ def test_lines_of_ever_new_kinds_are_bounded_too():
     assert repeats.suffix_of("another", 60) == " (9,724 similar events were suppressed)"
 
 
+@pytest.mark.part("core")
 def test_stderr_gets_a_bounded_part_of_the_events_and_says_where_the_others_are(tmp_path, capfd):
     log = EventLog(tmp_path, "store-1")
     for number in range(5000):

@@ -297,6 +297,7 @@ WAITS = np.random.default_rng(1).integers(1_000_000, 9_000_000, 5000)
 REPORT = Report(messages=1000, seconds=0.01, cpu_s={}, verdict=Anomalies(), acked_ns=WAITS)
 
 
+@pytest.mark.part("programs")
 @pytest.mark.parametrize(
     ("panels", "drawn"),
     [

@@ -193,6 +193,7 @@ def test_subprocess_reports_its_progress_and_its_error() -> None:
             next(reports)
 
 
+@pytest.mark.part("programs")
 def test_subprocess_that_exits_without_a_result_is_reported_with_its_exit_code() -> None:
     with BenchSubprocess(os._exit) as worker, pytest.raises(Unavailable, match="exit code 1"):  # type: ignore[arg-type]
         list(worker.reports())

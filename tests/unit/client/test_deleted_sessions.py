@@ -135,6 +135,7 @@ async def test_messages_that_were_trimmed_after_a_deletion_are_still_reported(sy
     assert await tail(system, None) == [-4, 4]
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_a_subscription_with_a_new_cursor_starts_in_many_deleted_sessions(system: System, tmp_path_factory) -> None:
     names = [f"room-{k}" for k in range(100)]
@@ -216,6 +217,7 @@ class Cart:
         return self.items
 
 
+@pytest.mark.part("programs")
 @pytest.mark.parametrize("how", ["client", "call", "handle"])
 @in_system
 async def test_a_call_keeps_its_key_after_its_actor_is_forgotten(system: System, how: str) -> None:

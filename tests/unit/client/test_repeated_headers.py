@@ -45,6 +45,7 @@ async def test_only_a_repeat_with_equal_headers_is_a_duplicate(system: System, s
         assert await client.heads(["s"]) == {"s": seqs["headed"]}
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_each_of_many_repeats_is_compared_with_its_own_original(system: System) -> None:
     def post(client: Client, k: int, kind: str) -> Awaitable[Ack]:

@@ -115,6 +115,7 @@ async def test_a_token_with_thousands_of_rooms_follows_exactly_those(system: Sys
             assert sorted(one["text"] for one in (await get(f"follow?pattern={pattern}")).json["messages"]) == sorted(wanted)
 
 
+@pytest.mark.part("core")
 @in_system
 async def test_a_stream_follows_the_granted_rooms_as_they_change(system: System, tmp_path_factory: Any) -> None:
     client, rooms = system.client, ["room-1", "room-2", "room-*", "room-new"]
@@ -138,6 +139,7 @@ async def test_a_stream_follows_the_granted_rooms_as_they_change(system: System,
         assert {one["session"] for one in (await get("follow?pattern=*")).json["messages"]} == {*rooms[1:]}
 
 
+@pytest.mark.part("core")
 @in_system
 async def test_an_event_stream_resumes_with_last_event_id(system: System, tmp_path_factory: Any) -> None:
     path = "follow?pattern=chat-*&cursor=now&live=sse"
@@ -157,6 +159,7 @@ async def test_an_event_stream_resumes_with_last_event_id(system: System, tmp_pa
         assert texts_of(await resumed.leave()) == ["missed"]
 
 
+@pytest.mark.part("core")
 @pytest.mark.real_clock
 def test_tail_command_treats_its_argument_as_a_pattern_unless_a_session_has_that_name(monkeypatch: pytest.MonkeyPatch) -> None:
     def tail(*arguments: str) -> list[dict[str, Any]]:
@@ -190,6 +193,7 @@ async def rows_after(system: System, cursor: str | None, sessions: list[str] | N
     return sorted((row["session"], row["seq"]) for block in blocks for row in block.to_pylist()), next_cursor
 
 
+@pytest.mark.part("core")
 @in_system
 async def test_datasets_that_each_start_at_the_cursor_of_the_previous_one_contain_each_message_once(system: System) -> None:
     plan = datasets.plan
@@ -211,6 +215,7 @@ async def test_datasets_that_each_start_at_the_cursor_of_the_previous_one_contai
     assert (await rows_after(system, second, skips_trimmed=True))[0] == [("a", 5), ("a", 6)]
 
 
+@pytest.mark.part("core")
 @in_system
 async def test_datasets_have_internal_sessions_only_if_they_are_named(system: System) -> None:
     """This is the same with and without a cursor."""

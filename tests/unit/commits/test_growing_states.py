@@ -153,6 +153,7 @@ async def test_a_state_exceeds_a_commit_and_its_items_exceed_a_chunk(system):
     assert ([turn.text for turn in state.turns], len(state.seen)) == ([text_of(k, 3_000_000) for k in range(3)], 5001)
 
 
+@pytest.mark.part("programs")
 @pytest.mark.bounds(state_bytes_max=2 << 20, cached_states_bytes_max=1 << 20)
 @in_system
 async def test_a_call_past_the_limit_fails_and_the_actor_goes_on(system):
@@ -165,6 +166,7 @@ async def test_a_call_past_the_limit_fails_and_the_actor_goes_on(system):
         assert await chat.say(2) == 3
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_a_long_plain_list_gets_advice_and_continues_as_a_collection(system, caplog):
     (plain, cls), (durable, _) = chats(list[Turn]), chats()
@@ -182,6 +184,7 @@ async def test_a_long_plain_list_gets_advice_and_continues_as_a_collection(syste
     ]
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_a_read_only_call_does_not_see_the_items_of_a_running_call(system):
     app, cls = chats()
@@ -198,6 +201,7 @@ async def test_a_read_only_call_does_not_see_the_items_of_a_running_call(system)
         assert await chat.last() == text_of(100)
 
 
+@pytest.mark.part("programs")
 @pytest.mark.parametrize("how", ["client", "context", "group"])
 @in_system
 async def test_forgetting_or_removing_deletes_the_chunks(system, how):
@@ -234,6 +238,7 @@ async def test_a_rebuild_replaces_a_state_only_if_it_differs(system, kind, count
         await until_at_most(system.client, 300 * count)
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_tables_and_the_state_command_show_the_items(system):
     app, cls = chats()
@@ -246,6 +251,7 @@ async def test_tables_and_the_state_command_show_the_items(system):
     assert ([turn["text"] for turn in shown["turns"]], shown["seen"]) == ([*map(text_of, range(100))], {"0": 0, "1": 1})
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_a_state_whose_chunks_are_missing_is_refused(system):
     app, cls = chats()

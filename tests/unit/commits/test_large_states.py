@@ -116,6 +116,7 @@ async def test_an_unchanged_field_is_not_written_again(system):
         assert await model.crcs() == [kept, changed]
 
 
+@pytest.mark.part("programs")
 @both_logs
 @in_system
 async def test_the_next_worker_finishes_the_call_and_frees_a_killed_ones_chunks(system, method, kind):

@@ -188,6 +188,7 @@ async def test_an_operator_sees_skips_cancels_and_rebuilds_logged_schedules(syst
             await other.history((await jobs.stored(TIMERS))[0].session)
 
 
+@pytest.mark.part("programs")
 @pytest.mark.parametrize(("bounds", "value"), [(tuned(timers_max=20), 20), (tuned(timers_bytes_max=205_000), 205_000)])
 @in_system
 async def test_schedules_have_limits_of_which_restricted_callers_get_half(system, value):

@@ -139,6 +139,7 @@ async def test_two_restores_of_one_backup_are_told_apart(system: System, folder:
             await export_to(second, folder / "export")
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_a_running_reader_is_refused_when_it_reaches_a_restored_system(system: System, folder: Path) -> None:
     await say(system, "kept", 1)

@@ -107,6 +107,7 @@ def begin_return(system, order):
     return system.client.actor(long_calls.Return, order).process.start(order, Decimal(20))
 
 
+@pytest.mark.part("programs")
 def test_a_client_signals_one_child_and_a_signal_to_the_parent_does_not_reach_it(system):
     approved, other = begin_return(system, "17"), begin_return(system, "18")
     system.settle()
@@ -155,6 +156,7 @@ def confirm(system, booking):
     assert system.client.actor(stopping.Booking, booking).hold.handle().signal("confirmation")
 
 
+@pytest.mark.part("programs")
 def test_a_stopped_booking_is_released(system):
     handle = system.client.actor(stopping.Booking, "1").hold.start()
     system.settle()

@@ -118,6 +118,7 @@ async def test_an_idle_collector_lists_nothing_without_values_and_reviews_no_val
         await collector.collect()
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_a_result_stays_until_it_leaves_the_archive(system):
     box = system.client.actor(Box, "b")
@@ -152,6 +153,7 @@ async def test_a_schedule_and_a_suspended_call_keep_their_arguments_without_thei
         assert await after_review(system) == 0
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_the_pieces_of_a_killed_writer_are_freed(system):
     class Killed(type(VALUE)):
@@ -219,6 +221,7 @@ async def test_removing_a_call_needs_no_worker_and_takes_its_arguments_off_the_d
         await asyncio.sleep(2)
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_an_actor_that_forgets_itself_loses_its_values(system):
     async with system.working(app):
@@ -243,6 +246,7 @@ async def test_an_awaited_result_outlasts_its_forgotten_actor_until_the_caller_e
         await until_stored(system, 0)
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_a_removed_group_loses_its_results_and_its_successor_finds_the_arguments(system):
     async with system.working(app):
@@ -308,6 +312,7 @@ def test_timelines_and_listings_show_the_size_of_a_large_value():
     assert result_of(detach_outcome(DATA)[0], 1000) == {"omitted_bytes": len(DATA)}
 
 
+@pytest.mark.part("programs")
 @pytest.mark.parametrize(("how", "sender"), [("forget", "a"), ("erase", LONG), ("trim", "a")])
 @in_system
 async def test_an_idle_sender_does_not_keep_the_arguments_of_a_delivered_call(system, how, sender):

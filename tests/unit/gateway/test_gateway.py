@@ -285,6 +285,7 @@ async def test_a_shutdown_signal_ends_the_live_responses_of_a_mounted_gateway(sy
 # ---------------------------------------------------------------------- live reads
 
 
+@pytest.mark.part("web")
 @in_system
 @pytest.mark.guarantee("G7")
 async def test_a_slow_reader_of_a_shared_subscription_neither_misses_messages_nor_delays_others(system: System) -> None:

@@ -81,6 +81,7 @@ def problem_of(response: AsgiRequest) -> tuple[int, str]:
 # ---------------------------------------------------------------------- Idempotency-Key on streams
 
 
+@pytest.mark.part("web")
 @in_system
 async def test_a_post_repeated_with_its_key_is_stored_once_and_gets_the_same_response_from_any_gateway(system):
     async with serving(system) as http, serving(system) as other:
@@ -101,6 +102,7 @@ async def test_a_post_repeated_with_its_key_is_stored_once_and_gets_the_same_res
     assert await system.bodies("s") == [b"1", b"2", b"4"]
 
 
+@pytest.mark.part("web")
 @in_system
 async def test_a_key_hides_no_write_of_another_member_session_route_producer_or_life(system):
     async with serving(system) as http:
@@ -125,6 +127,7 @@ async def test_a_key_hides_no_write_of_another_member_session_route_producer_or_
 # ---------------------------------------------------------------------- problem types
 
 
+@pytest.mark.part("web")
 @in_system
 async def test_errors_with_one_status_differ_in_their_type(system):
     async with serving(system) as http, system.working(app):
@@ -307,6 +310,7 @@ async def test_a_waiting_request_ends_when_its_connection_closes(system, method,
         assert following.status == 200
 
 
+@pytest.mark.part("web")
 @in_system
 async def test_a_call_runs_even_if_its_connection_closes_at_once(system):
     async with serving(system) as http:

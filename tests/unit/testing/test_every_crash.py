@@ -103,6 +103,7 @@ def test_the_calls_of_a_fixture_do_not_shift_the_crash_points(shop):
     assert crashes == [("before_commit", 1), ("after_commit", 1)] * 2
 
 
+@pytest.mark.part("programs")
 def test_a_test_without_a_crash_point_fails(shop):
     at_every_crash_point(lambda system: system.client.actor(Order, "1").pay(1))(shop)
     with pytest.raises(UsageError, match="passed no crash point"):

@@ -134,6 +134,7 @@ def test_a_forged_array_is_refused(detail):
         method_of(Any).decode({"value": b"\xc1" + msgpack.packb([bytes(8), ["ndarray", detail, None]])}, False)
 
 
+@pytest.mark.part("programs")
 def test_a_process_that_has_not_imported_numpy_loads_its_values():
     code = """if True:
         import sys

@@ -220,6 +220,7 @@ def test_the_error_for_an_unstorable_value_has_its_path(kind, state, path):
     assert f"{path}: " in str(caught.value)
 
 
+@pytest.mark.part("programs")
 def test_a_state_that_contains_itself_is_refused():
     state = {}
     state["self"] = state

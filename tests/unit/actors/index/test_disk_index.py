@@ -196,6 +196,7 @@ def test_on_a_full_disk_recent_entries_are_served_from_memory(tmp_path: Path) ->
     assert frames_read(log, log.keeper(tmp_path)) == []
 
 
+@pytest.mark.part("core")
 def test_memory_is_bounded_while_a_long_journal_is_read() -> None:
     log = Log([(k % 3, k % 2, 1) for k in range(3000)])
     limits = tuned(TINY, index_recent_bytes_max=20_000, index_resting_bytes_max=20_000)

@@ -168,6 +168,7 @@ def test_merging_index_segments_drops_only_expired_idempotency_keys(last_at_us: 
     assert ("k3" in keys) == kept
 
 
+@pytest.mark.part("core")
 @given(LOGS)
 def test_merging_leaves_few_index_segments_and_they_never_overlap(log: Log) -> None:
     keeper = log.keeper()

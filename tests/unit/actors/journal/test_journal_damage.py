@@ -151,6 +151,7 @@ def test_an_unreadable_sector_is_a_hole_and_never_the_end_of_the_log(
     assert store.opened.incarnation == incarnation, "of the second frame, the header is in the first sector"
 
 
+@pytest.mark.part("core")
 @pytest.mark.parametrize(
     "bug",
     [

@@ -178,6 +178,7 @@ def test_record_of_a_newer_version_is_refused_and_never_truncated(small: Store) 
         assert small.place.snapshot() == newer
 
 
+@pytest.mark.part("core")
 def test_lock_error_names_the_process_that_holds_the_directory(tmp_path: Path) -> None:
     program = (
         "import sys; from pathlib import Path; from trilogue.actors.journal.identity import try_lock\n"

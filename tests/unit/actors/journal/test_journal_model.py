@@ -3,6 +3,7 @@
 from collections.abc import Callable
 from typing import Any
 
+import pytest
 from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule, run_state_machine_as_test
@@ -96,6 +97,7 @@ class JournalMachine(RuleBasedStateMachine):
             assert frames[-1].key[4] in self.store.opened.read(frames[-1].position)
 
 
+@pytest.mark.part("core")
 def test_any_history_replays_as_it_was_appended(make_store: Callable[..., Store], new_place: Callable[[], Place]) -> None:
     one = make_store()
 

@@ -141,6 +141,7 @@ class Opened:
         return not fits or state.crc_at(header.index) == header.header_crc or not state.problem(header)
 
 
+@pytest.mark.part("core")
 @pytest.mark.guarantee("G2")
 def test_replay_restores_the_frames_and_positions_of_the_running_store(new_place: Callable[[], Place]) -> None:
     @settings(max_examples=examples(300 // new_place().step), deadline=None)

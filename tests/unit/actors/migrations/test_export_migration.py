@@ -101,6 +101,7 @@ async def test_verify_reads_a_json_export_without_changing_it(old, any_file_syst
     assert contents(old) == before
 
 
+@pytest.mark.part("core")
 @in_loop
 async def test_continuing_a_json_export_gives_all_its_files_the_same_schema(old, any_file_system, caplog):
     async with system() as known:

@@ -46,6 +46,7 @@ async def test_short_pages_share_one_request(system, asked):
     assert asked[wire.Pages] <= 2 * PARTITIONS
 
 
+@pytest.mark.part("core")
 @in_system
 async def test_pages_that_do_not_fit_into_one_response_are_requested_again(system, asked):
     await fill(system.client, b"." * 200_000)

@@ -107,6 +107,7 @@ class Sender:
         return [seq for message in self.messages[wire.Acked] for seq in message.seqs]
 
 
+@pytest.mark.part("core")
 @in_system
 async def test_many_retries_share_one_read_and_one_ack(system, stores):
     sender = await Sender().open(system)
@@ -114,6 +115,7 @@ async def test_many_retries_share_one_read_and_one_ack(system, stores):
     assert (stores.recalls, len(sender.messages[wire.Acked])) == (1, 1)
 
 
+@pytest.mark.part("core")
 @in_system
 async def test_a_retry_that_already_waits_for_its_original_is_not_read_again(system, stores):
     sender = await Sender().open(system)
@@ -150,6 +152,7 @@ async def test_a_store_that_has_time_for_one_session_per_request_is_not_asked_fo
     assert len(SESSIONS) - 1 <= stores.items[kind] <= 6 * len(SESSIONS)
 
 
+@pytest.mark.part("core")
 @in_system
 async def test_large_retries_are_read_in_several_responses(system, stores):
     sender = await Sender().open(system)
@@ -159,6 +162,7 @@ async def test_large_retries_are_read_in_several_responses(system, stores):
     assert stores.recalls == 3
 
 
+@pytest.mark.part("core")
 @fails_without(Recalls, "_serve", "[] if asker.closed else ", "")
 @in_system
 async def test_the_retries_of_a_closed_connection_are_dropped(system, stores):
@@ -172,6 +176,7 @@ async def test_the_retries_of_a_closed_connection_are_dropped(system, stores):
     assert stores.recalls == 1
 
 
+@pytest.mark.part("core")
 @in_system
 async def test_an_unreadable_original_blocks_no_retry_of_another_stream(system):
     sender, other = await Sender().open(system), submit_of(1, ROWS[1:], number=2, secret="second")
@@ -190,6 +195,7 @@ async def test_an_unreadable_original_blocks_no_retry_of_another_stream(system):
     assert [(refusal.id, refusal.code) for refusal in sender.messages[wire.Refused]] == [(1, Code.UNAVAILABLE)]
 
 
+@pytest.mark.part("core")
 @fails_without(SignsOfLife, "_send", "if connection.writable:", "if False:")
 @in_system
 async def test_a_client_keeps_its_connection_while_its_ping_waits_behind_its_submissions(system, stores):
@@ -211,6 +217,7 @@ async def test_a_client_keeps_its_connection_while_its_ping_waits_behind_its_sub
     assert stores.recalls == 0
 
 
+@pytest.mark.part("core")
 @fails_without(FrameReader, "take_was_delayed", "self._was_delayed = self._is_paused or self._is_behind", "pass")
 @in_system
 async def test_a_sender_whose_messages_no_longer_wait_gets_no_empty_ack(system):
@@ -328,6 +335,7 @@ async def test_a_busy_worker_does_not_begin_the_read_only_calls_of_a_client_that
     assert len(begun) < 30
 
 
+@pytest.mark.part("core")
 @fails_without(CallResults, "_find_newest", "except StoresBehind:", "except ():")
 @in_system
 async def test_a_refused_read_of_many_results_is_not_followed_by_a_read_for_each(system, stores):

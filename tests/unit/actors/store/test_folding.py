@@ -127,6 +127,7 @@ def fold_everything(log, store):
     store.settle()
 
 
+@pytest.mark.part("core")
 @pytest.mark.guarantee("G5")
 @pytest.mark.parametrize("seed", [0, *map(full_size, range(1, 40))])
 def test_stores_that_fold_at_different_times_give_the_answers_of_the_whole_log(new_store, seed):
@@ -308,6 +309,7 @@ def test_a_copy_continues_inside_a_span_and_refuses_another_epoch(new_store):
     check(copy, log)
 
 
+@pytest.mark.part("core")
 def test_verify_names_the_gaps_of_a_log_that_lacks_its_folds(new_store):
     log = Log([store := new_store()])
     write(log, 600)

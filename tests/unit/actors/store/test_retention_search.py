@@ -65,6 +65,7 @@ def before_last_slowly(sizes: list[int], upto: int, floor: int, bytes_max: int) 
     return upto
 
 
+@pytest.mark.part("core")
 def test_the_cutoff_frame_for_a_size_limit_stays_correct_while_compaction_changes_frame_sizes() -> None:
     random = Random(1)
     sizes = [8 * random.randint(10, 100) for _ in range(FRAMES)]

@@ -58,6 +58,7 @@ def trilogue(system, capsys):
     return run
 
 
+@pytest.mark.part("programs")
 @pytest.mark.parametrize("key", ["4", "a/b"])
 def test_an_actor_is_one_word_or_two(trilogue, key):
     session = f"Order/{key}"
@@ -84,6 +85,7 @@ def test_a_wrong_number_of_words_or_an_unknown_class_is_refused(trilogue):
         assert (code, error in said) == (2, True), said
 
 
+@pytest.mark.part("programs")
 def test_each_hint_reaches_the_session_of_its_own_app(system, trilogue):
     system.allow_failures()
     for key in "4", "5":
@@ -97,6 +99,7 @@ def test_each_hint_reaches_the_session_of_its_own_app(system, trilogue):
     assert all(trilogue(*shlex.split(hint))[1].endswith("is unpaused") for hint in hints)
 
 
+@pytest.mark.part("programs")
 def test_the_calls_of_one_actor_are_listed_and_resumed_alone(system, trilogue):
     system.allow_failures()
     for key in "4", "5":

@@ -299,6 +299,7 @@ def test_characters_that_the_terminal_cannot_encode_are_escaped_and_json_stays_v
     assert json.loads(text)["text"] == "\u2615 \U0001f44b"
 
 
+@pytest.mark.part("programs")
 def test_a_closed_standard_output_does_not_fail_the_command() -> None:
     command = f"exec {sys.executable} -m trilogue.cluster --version >&-"
     done = subprocess.run(["sh", "-c", command], capture_output=True, text=True)

@@ -40,6 +40,7 @@ async def printed(system: System, actor_id: str) -> list[str]:
     return [line.strip() for line in timeline_lines(timeline_of(past, math.inf), ())]
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_a_child_that_outlives_its_parent_is_not_shown_as_ended(system: System) -> None:
     async with system.working(app):

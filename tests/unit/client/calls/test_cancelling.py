@@ -51,6 +51,7 @@ def restricted(system: System, *read: str) -> Client:
     return Client("ann", address=",".join(system.known.addresses), token=token)
 
 
+@pytest.mark.part("programs")
 @pytest.mark.parametrize("obstacle", ["parked", "hung"])
 @in_system
 async def test_the_callers_of_a_cancelled_call_get_an_error_at_once_and_it_never_runs(system: System, obstacle: str) -> None:
@@ -76,6 +77,7 @@ async def test_the_callers_of_a_cancelled_call_get_an_error_at_once_and_it_never
             await handle.result()
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_a_call_can_be_cancelled_before_any_worker_has_run_but_not_once_it_has_begun(system: System) -> None:
     desk = system.client.actor(Desk, "a")
@@ -88,6 +90,7 @@ async def test_a_call_can_be_cancelled_before_any_worker_has_run_but_not_once_it
         assert await desk.note("last") == ["nap", "last"]
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_a_call_that_does_not_exist_cannot_be_cancelled_in_advance(system: System) -> None:
     desk = system.client.actor(Desk, "a")
@@ -130,6 +133,7 @@ async def test_a_cancellation_wins_against_a_worker_that_commits_without_pause(s
         assert await desk.note("end") == [*["nap"] * 200, "end"]
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_a_token_with_rights_can_poll_but_not_cancel(system: System) -> None:
     async with system.working(app), restricted(system) as client:
@@ -143,6 +147,7 @@ async def test_a_token_with_rights_can_poll_but_not_cancel(system: System) -> No
         assert await nap.done()
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_schedules_are_listed_by_due_time_as_soon_as_they_are_stored(system: System) -> None:
     desk = system.client.actor(Desk, "a")

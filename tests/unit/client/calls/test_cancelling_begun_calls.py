@@ -55,6 +55,7 @@ class SmallPress(Press):
     pass
 
 
+@pytest.mark.part("programs")
 @pytest.mark.parametrize("method", ["roll", "jam"])
 @in_system
 async def test_only_the_calls_behind_the_running_one_can_be_cancelled(system, method):
@@ -104,6 +105,7 @@ async def test_a_call_that_is_cancelled_while_it_waits_for_a_permit_never_begins
     assert world.printed == ["first", "last"]
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_the_former_owner_of_an_actor_is_asked_too(system):
     async with system.working(app):
@@ -112,6 +114,7 @@ async def test_the_former_owner_of_an_actor_is_asked_too(system):
             assert [await handle.cancel() for handle in handles] == [False] * 8
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_in_a_race_a_call_is_either_cancelled_or_runs(system):
     async def race(k: int) -> bool:

@@ -105,6 +105,7 @@ async def test_every_kind_of_call_shares_the_cap_across_workers_and_partitions(s
     assert service.peak == cap
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_a_call_that_waits_for_a_permit_neither_times_out_nor_blocks_other_actors(system):
     """While it waits, it stores no claim and occupies none of the worker's slots for calls."""
@@ -131,6 +132,7 @@ async def test_a_call_that_waits_for_a_permit_neither_times_out_nor_blocks_other
     assert service.peak == 1
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_a_call_releases_its_permit_while_it_waits_for_a_retry(system):
     app, Mailer, _, service = capped(1)

@@ -107,6 +107,7 @@ def test_the_key_of_a_call_that_forgets_its_actor_holds_and_its_repeat_raises(sy
     assert (paid, system.client.history("Account/ann")) == (["ann"], [])
 
 
+@pytest.mark.part("programs")
 def test_a_key_expires_although_later_calls_are_late(system):
     ann(system).pay.options(key="7")()
     for _ in range(5):
@@ -116,6 +117,7 @@ def test_a_key_expires_although_later_calls_are_late(system):
     assert runs_again(system)
 
 
+@pytest.mark.part("programs")
 def test_the_key_of_a_parked_call_counts_from_when_it_is_skipped(system):
     system.allow_failures()
     assert runs_again(system, method="fail")
@@ -134,6 +136,7 @@ def test_another_apps_handler_does_not_end_a_call_that_waits_for_its_worker(syst
     assert ann(system).pay.options(key="7").send().seq == seq
 
 
+@pytest.mark.part("programs")
 @pytest.mark.parametrize("meanwhile", ["many calls", "forget", "ctx.forget"])
 def test_a_key_holds_after_a_move(system, meanwhile, tmp_path):
     seq = ann(system).pay.options(key="7").send(60).seq

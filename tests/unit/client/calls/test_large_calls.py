@@ -274,6 +274,7 @@ async def test_equal_arguments_share_one_copy_which_ends_with_their_calls(system
     assert ref_of_body((await system.bodies("Shelf/a"))[-1]) not in large_calls._shared
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_refused_arguments_store_nothing_and_block_no_later_call(system):
     shelf = system.client.actor(Shelf, "a")
@@ -301,6 +302,7 @@ def test_the_right_to_read_an_actor_covers_only_its_own_values(actor):
 # ---------------------------------------------------------------------- results
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_a_large_result_reaches_repeats_and_handles_until_it_is_deleted(system):
     make = system.client.actor(Shelf, "a").make.options(key="k")
@@ -314,6 +316,7 @@ async def test_a_large_result_reaches_repeats_and_handles_until_it_is_deleted(sy
         await make.result(1)
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_a_restricted_caller_gets_large_results_but_cannot_use_a_reference(system):
     async with system.working(app), client_of(system, Rights("ann", write=["Shelf/a"])) as ann:
@@ -386,6 +389,7 @@ async def test_a_read_only_call_begins_again_if_its_worker_loses_the_value(syste
     assert losses == [0]
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_a_read_only_call_names_the_limit(system):
     async with system.working(app):

@@ -45,6 +45,7 @@ def reads(monkeypatch):
     return counts
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_archived_absent_cancelled_and_pending_calls_among_them_get_their_own_outcomes(system):
     kinds = {"newest": 1, "archived": 1, "one-way": 1, "absent": 2, "cancelled": 2, "pending": 2, "new": 1}

@@ -156,6 +156,7 @@ async def test_a_call_shows_the_limit_that_it_waits_for(system):
         assert sorted([(await one.progress())[:2] for one in handles]) == [("running", ()), ("running", ("limit:crane",))]
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_only_the_right_to_read_commits_shows_which_actors_a_call_awaits(system):
     address, commits = system.known.addresses[0], ["Parcel/", "$trilogue/commits/"]

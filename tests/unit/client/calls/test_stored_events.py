@@ -79,6 +79,7 @@ async def stored_events(system) -> dict[str, int]:
     return {name: last - first + 1 for name, first, last in found if first <= last}
 
 
+@pytest.mark.part("programs")
 @pytest.mark.parametrize("pause_s", [0.05, 2])
 @in_system
 async def test_a_former_worker_that_still_emits_adds_nothing_that_counts(system, pause_s):
@@ -116,6 +117,7 @@ async def test_a_worker_that_finds_a_rival_s_events_beside_its_own_claim_keeps_s
     assert await values_of(events, shown) == await values_of(handle.events()) == text
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_a_signal_that_beats_an_uncommitted_timeout_discards_what_followed_the_timeout(system):
     async with system.working(app):
@@ -154,6 +156,7 @@ async def test_a_reader_waits_for_a_paused_call_and_ends_when_that_is_skipped(sy
         assert len(await reading) == 2
 
 
+@pytest.mark.part("programs")
 @pytest.mark.parametrize("id", ["t", LONG], ids=["short", "long"])
 @in_system
 async def test_events_expire_with_their_calls_unless_those_are_unfinished_or_recent(system, id):
@@ -192,6 +195,7 @@ async def test_events_expire_with_their_calls_unless_those_are_unfinished_or_rec
         assert await values_of((await talk.say.start("new")).events()) == ["new"]
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_a_token_reads_the_events_of_the_actors_that_it_may_read_and_no_others(system):
     token = new_token(

@@ -198,6 +198,7 @@ async def test_a_heavy_client_is_notified_once_when_a_light_user_appears(system)
     heavy.close()
 
 
+@pytest.mark.part("core")
 @in_system
 async def test_neither_a_heavy_client_nor_the_worker_of_its_messages_is_a_light_user(system):
     app = App("counting")

@@ -39,6 +39,7 @@ def heard(monkeypatch):
     return types
 
 
+@pytest.mark.part("core")
 @pytest.mark.parametrize("message_type", [wire.Heads, wire.Relay])
 @fails_without(PartitionLink, "ask", "self._timeout_ms(deadline)", "None")
 @in_system

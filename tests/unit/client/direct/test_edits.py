@@ -43,6 +43,7 @@ async def test_an_erase_wins_over_a_concurrent_replace(system: System) -> None:
     assert await system.bodies("s") == [b""]
 
 
+@pytest.mark.part("programs")
 @pytest.mark.parametrize(("count", "size"), [(10, 1 << 20), (300, 3)])
 @in_system
 @pytest.mark.guarantee("G7")
@@ -111,6 +112,7 @@ async def test_unread_count_is_the_number_of_messages_after_the_read_position(sy
     )
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_read_positions_stay_correct_when_three_clients_compact_them_concurrently(system: System) -> None:
     async def change(name: str) -> None:

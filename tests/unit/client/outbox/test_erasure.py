@@ -29,6 +29,7 @@ def client_with(system: System, path: Path) -> Client:
     return Client("bob", outbox=path, address=",".join(system.known.addresses), token=TOKEN, close_timeout_s=0)
 
 
+@pytest.mark.part("core")
 @in_system
 async def test_acked_bodies_of_any_size_leave_the_files(system: System, path: Path) -> None:
     sizes = random.Random(1)

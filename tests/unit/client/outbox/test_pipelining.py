@@ -136,6 +136,7 @@ def test_a_message_stays_urgent_if_a_submission_leaves_while_it_is_being_saved(k
     assert harness.submitted(LINGER_S) == ([] if kind == "post" else [[b"later"]])
 
 
+@pytest.mark.part("core")
 @in_loop
 async def test_the_delay_is_not_extended_for_a_partition_that_the_flood_spares():
     async with flooded(12, spared=[11]) as client:

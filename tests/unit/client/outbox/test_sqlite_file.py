@@ -66,6 +66,7 @@ def test_one_commit_deletes_and_rewrites_batches_and_saves_the_streams(tmp_path:
     )
 
 
+@pytest.mark.part("core")
 @pytest.mark.guarantee("G10")
 def test_saved_messages_survive_kill_9_at_any_moment(tmp_path: Path) -> None:
     """A child process commits batches in a loop and reports each one, until it is killed."""
@@ -213,6 +214,7 @@ def test_an_exhausted_quota_counts_as_a_full_disk(tmp_path: Path) -> None:
     file.close()
 
 
+@pytest.mark.part("core")
 @pytest.mark.guarantee("G10")
 def test_a_forked_child_neither_holds_the_lock_nor_changes_the_file(tmp_path: Path) -> None:
     """One child runs garbage collection and exits normally. Another child outlives the parent's use of the file."""

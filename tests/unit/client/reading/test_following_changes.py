@@ -116,6 +116,7 @@ async def test_a_cursor_among_the_changes_of_one_frame_resumes_exactly(system: S
             assert sorted(item for item, _ in await rest(reader, cursor)) == sorted(item for item, _ in found[k:])
 
 
+@pytest.mark.part("core")
 @pytest.mark.parametrize("seed", range(2))
 @in_system
 async def test_a_copy_equals_the_log_although_its_reader_keeps_resuming(system: System, seed: int) -> None:

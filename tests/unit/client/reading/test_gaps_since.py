@@ -134,6 +134,7 @@ async def test_an_unread_removal_or_edit_is_a_lag(system):
     assert (await lags(before), await lags(after)) == ([True, True], [False, True])
 
 
+@pytest.mark.part("core")
 @in_system
 async def test_an_empty_batch_moves_the_cursor_of_a_quiet_pattern(system):
     client = system.client

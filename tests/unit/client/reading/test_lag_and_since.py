@@ -43,6 +43,7 @@ async def stored(client, cursor=None, **options):
     return [message async for message in client.follow("order-*", cursor, live=False, **options)]
 
 
+@pytest.mark.part("core")
 @pytest.mark.usefixtures("virtual_log_time")
 @in_system
 async def test_the_lag_is_the_age_of_the_oldest_message_that_the_program_has_not_got(system):
@@ -72,6 +73,7 @@ async def test_the_lag_is_the_age_of_the_oldest_message_that_the_program_has_not
     ]
 
 
+@pytest.mark.part("core")
 @pytest.mark.usefixtures("virtual_log_time")
 @in_system
 async def test_a_share_lags_only_by_its_own_sessions_also_after_a_division(system):
@@ -84,6 +86,7 @@ async def test_a_share_lags_only_by_its_own_sessions_also_after_a_division(syste
     assert sorted([await client.lag_s("order-*", one) > 20 for one in cursors]) == [False, False, True]
 
 
+@pytest.mark.part("core")
 @pytest.mark.usefixtures("virtual_log_time")
 @in_system
 async def test_a_reader_that_is_cut_off_does_not_claim_to_have_caught_up(system):
@@ -94,6 +97,7 @@ async def test_a_reader_that_is_cut_off_does_not_claim_to_have_caught_up(system)
             await messages.lag_s()
 
 
+@pytest.mark.part("core")
 @pytest.mark.usefixtures("virtual_log_time")
 @in_system
 async def test_the_lag_counts_neither_removed_messages_nor_those_that_the_token_may_not_read(system):
@@ -127,6 +131,7 @@ async def test_a_reader_begins_exactly_at_a_time(system):
     assert len(await stored(client, since=timedelta(days=10**6))) == len(everything)
 
 
+@pytest.mark.part("core")
 @pytest.mark.usefixtures("virtual_log_time")
 @in_system
 async def test_an_age_counts_on_the_logs_clock_and_a_saved_position_overrides_it(system):

@@ -116,6 +116,7 @@ async def test_pages_serve_a_batch_that_no_store_can(system):
         await check_every_kind_of_session(system, "in memory")
 
 
+@pytest.mark.part("core")
 @in_system
 async def test_uncached_sessions_need_neither_a_state_nor_a_page(system, asked):
     await system.client.post_many([(room, b"hello") for room in ROOMS])

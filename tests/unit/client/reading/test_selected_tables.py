@@ -29,6 +29,7 @@ async def fill(system):
     await system.client.post_many([(name, b"x") for _ in range(3) for name in ("order-1", "order-2", "order-3", "user-1")])
 
 
+@pytest.mark.part("core")
 @in_system
 async def test_each_selected_message_comes_once_and_in_its_sessions_order(system):
     await fill(system)
@@ -63,6 +64,7 @@ async def test_a_text_that_selects_nothing_or_has_two_readings_is_refused(system
     assert not len(await system.client.table("order-9"))
 
 
+@pytest.mark.part("core")
 @in_system
 async def test_calls_are_json_whatever_was_stored(system):
     order = system.client.actor(Order, 1)

@@ -414,6 +414,7 @@ def test_restarted_supervisor_loads_the_changed_cluster_record_before_creating_a
     in_world(test)
 
 
+@pytest.mark.part("core")
 def test_machine_can_be_drained_and_undrained_while_the_system_runs() -> None:
     """The partition moves to the spare, and the store is stopped once no partition needs it."""
     one, other, third = "127.0.0.2", "127.0.0.3", "127.0.0.4"

@@ -107,6 +107,7 @@ def test_deleted_messages_leave_the_export_and_trimmed_ones_stay(system, tmp_pat
         assert "s-gone" not in str(pq.ParquetFile(path).read()["session"].combine_chunks().dictionary)
 
 
+@pytest.mark.part("programs")
 @pytest.mark.parametrize("has_waiting_call", [False, True])
 def test_an_actor_that_forgets_itself_leaves_the_export(system, tmp_path, has_waiting_call) -> None:
     visit = system.client.actor(Visit, "ann")
@@ -123,6 +124,7 @@ def test_an_actor_that_forgets_itself_leaves_the_export(system, tmp_path, has_wa
     assert problems_of(system, tmp_path) == []
 
 
+@pytest.mark.part("programs")
 def test_importing_an_export_does_not_revive_a_deleted_session(system, tmp_path) -> None:
     for name in ("gone", "reused", "reused"):
         system.client.send(name, b"private")
@@ -141,6 +143,7 @@ def test_importing_an_export_does_not_revive_a_deleted_session(system, tmp_path)
         assert [one[:3] for one in new.client.sessions()] == [("reused", 3, 3)]
 
 
+@pytest.mark.part("programs")
 @pytest.mark.parametrize("step", ["delete_rows", "write_ranges"])
 def test_a_deletion_that_was_interrupted_is_completed_by_the_next_export(system, tmp_path, step) -> None:
     original = getattr(exporting, step)
@@ -178,6 +181,7 @@ def test_a_damaged_file_with_deleted_messages_is_named_and_may_be_removed(system
 # ---------------------------------------------------------------------- text
 
 
+@pytest.mark.part("programs")
 def test_text_is_a_string_in_every_reader_and_follows_edits(system, tmp_path) -> None:
     system.client.send_batch("room", ["Grüße".encode(), b"\xff", b"", b"a\0b", b"\xed\xa0\x80", b"erased", b"replaced"])
     export_to(system, tmp_path)

@@ -187,6 +187,7 @@ def test_what_is_stored_equals_a_model_of_the_file(system, tmp_path, seed) -> No
     assert 0 < refused < 20
 
 
+@pytest.mark.part("programs")
 @pytest.mark.parametrize("form", ["lines", "nested", "sparse", "csv", "parquet"])
 def test_the_work_for_a_value_does_not_grow_with_the_number_of_columns(system, tmp_path, form) -> None:
     def calls_with(width: int) -> int:

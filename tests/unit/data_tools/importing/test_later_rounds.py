@@ -43,6 +43,7 @@ def contents(system):
     return {name: [(one.seq, one.body, one.edit) for one in system.client.history(name, last=100)] for name in names}
 
 
+@pytest.mark.part("programs")
 def test_a_round_looks_up_only_the_changed_sessions(old, new, move, monkeypatch):
     move()
     looked_up = Counter()
@@ -78,6 +79,7 @@ def test_a_round_without_changes_reads_nothing_about_each_session(old, new, move
     assert contents(new) == contents(old)
 
 
+@pytest.mark.part("programs")
 def test_an_edit_that_is_newer_than_its_row_arrives_with_the_next_round(old, new, move, monkeypatch):
     async def edit_before(*arguments, take=exporting.take_survey):
         await asyncio.to_thread(old.client.replace, "room-1", 2, b"edited")
@@ -110,6 +112,7 @@ def test_each_kind_of_change_arrives_with_the_next_round(old, new, move):
     assert new.client.send("room-9", b"0", key="27").duplicate
 
 
+@pytest.mark.part("programs")
 def test_a_copy_of_the_export_that_was_continued_separately_loses_nothing(old, new, move, tmp_path):
     move()
     shutil.copytree(tmp_path / "moved", tmp_path / "copy")
@@ -120,11 +123,13 @@ def test_a_copy_of_the_export_that_was_continued_separately_loses_nothing(old, n
     assert contents(new) == contents(old)
 
 
+@pytest.mark.part("programs")
 def test_sessions_that_a_round_has_excluded_are_not_taken_for_copied(old, new, move):
     move(exclude=["room-1"])
     assert move().stored == 3
 
 
+@pytest.mark.part("programs")
 def test_a_run_without_changes_replaces_damaged_notes(old, new, move, tmp_path):
     export_to(old, tmp_path / "moved")
     notes = [*(tmp_path / "moved").glob("*/_sessions-*")]
@@ -136,6 +141,7 @@ def test_a_run_without_changes_replaces_damaged_notes(old, new, move, tmp_path):
     assert new.client.send("room-9", b"0", key="27").duplicate
 
 
+@pytest.mark.part("programs")
 def test_a_row_that_was_too_recent_for_its_round_arrives_with_the_next(old, new, move, monkeypatch):
     async def send_after(*arguments, begin=exporting.begin_round):
         begun = await begin(*arguments)

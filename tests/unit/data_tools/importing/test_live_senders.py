@@ -203,6 +203,7 @@ def test_an_actor_whose_first_calls_are_missing_is_named_and_paused(tmp_path, is
             bank.state(new.client, "Account/ann", after=2)
 
 
+@pytest.mark.part("programs")
 def test_a_rebuild_stops_before_it_makes_an_awaited_call_again(tmp_path) -> None:
     path = moved_bank(tmp_path / "rows", is_awaited=True)
     with TestSystem(bank) as new:

@@ -69,6 +69,7 @@ def test_the_last_round_gives_the_grants_once(old, new, tmp_path, monkeypatch) -
     assert (load(new, tmp_path).grants, new.client.grants("bob")) == (0, {})
 
 
+@pytest.mark.part("programs")
 def test_a_grant_that_hides_the_past_still_does_after_a_move(old, new, tmp_path) -> None:
     export_to(old, tmp_path)
     old.client.grant("bob", "tea", after=1)
@@ -78,6 +79,7 @@ def test_a_grant_that_hides_the_past_still_does_after_a_move(old, new, tmp_path)
     assert new.client.grants("bob") == {"news": "read", "tea": {"level": "write", "after": 1}}
 
 
+@pytest.mark.part("programs")
 def test_a_selection_moves_only_its_own_grants(old, new, tmp_path) -> None:
     assert export_to(old, tmp_path, "t*")["left_behind"]["grants"] == 1
     assert load(new, tmp_path, exclude=["tea"], dry_run=True).left_behind["grants"] == 2
@@ -92,11 +94,13 @@ def test_a_system_does_not_get_back_its_own_revoked_grants(old, tmp_path) -> Non
     assert old.client.grants("bob") == {"news": "read"}
 
 
+@pytest.mark.part("programs")
 def test_the_export_of_a_restricted_token_has_only_messages(old, new, tmp_path) -> None:
     assert export_to(old, tmp_path, token=new_token(old.token, Rights("reader", read=[Prefix("")])))["grants"] is None
     assert (load(new, tmp_path).move, new.client.send("tea", b"live").seq) == ("", 2)
 
 
+@pytest.mark.part("programs")
 def test_verify_finds_revocations_and_a_lost_file_which_the_next_run_repairs(old, new, tmp_path) -> None:
     def problems() -> list[str]:
         return [one["kind"] for one in asyncio.run(compare(located(old), str(tmp_path), mock.Mock()))["problems"]]

@@ -272,6 +272,7 @@ def test_waiting_calls_run_once_with_their_sends_replies_keys_and_times(old, new
     assert new.client.actor(Till, "ann").note.result(noted.seq) == noted.result()
 
 
+@pytest.mark.part("programs")
 def test_a_forgotten_session_without_handlers_is_not_paused(old, tmp_path) -> None:
     old.client.send("news", b"hi")
     old.client.forget("news")
@@ -393,6 +394,7 @@ def test_a_state_that_changes_during_the_export_would_be_paused_until_the_next_r
     assert ([total_of(new, name) for name in ("ann", "bob", "cy")], runs) == ([7, 3, 10], before)
 
 
+@pytest.mark.part("programs")
 def test_after_an_interrupted_import_nothing_runs_until_it_is_repeated(old, new, tmp_path, monkeypatch) -> None:
     for _ in range(40):
         old.client.actor(Till, "ann").add(1)
@@ -445,6 +447,7 @@ def test_a_group_that_began_now_still_skips_the_older_messages(old, new, tmp_pat
     assert bodies(new, "seen") == [b"after"]
 
 
+@pytest.mark.part("programs")
 def test_a_damaged_file_of_states_is_refused_before_anything_is_stored(old, new, tmp_path) -> None:
     old.client.actor(Till, "ann").add(1)
     export_to(old, tmp_path)

@@ -109,6 +109,7 @@ def test_both_systems_stay_closed_after_restarts_and_the_retention_rules_move(tm
         assert client.retention() == policy._replace(keep_bytes=2 * policy.keep_bytes)
 
 
+@pytest.mark.part("programs")
 def test_the_last_round_waits_until_the_workers_are_stopped(old, new, tmp_path, monkeypatch) -> None:
     give_clients(monkeypatch, workers_leave_ms=0)
     old.start(app)
@@ -123,6 +124,7 @@ def test_the_last_round_waits_until_the_workers_are_stopped(old, new, tmp_path, 
     assert [new.client.actor(Plan, "a").pay.options(key=key)() for key in ("january", "february")] == [1, 2]
 
 
+@pytest.mark.part("programs")
 def test_an_abandoned_last_round_opens_the_source_and_no_target(old, new, tmp_path) -> None:
     export_to(old, tmp_path, last=True)
     assert [abandon(old, tmp_path)["was_closed"] for _ in range(2)] == [True, False]
@@ -133,6 +135,7 @@ def test_an_abandoned_last_round_opens_the_source_and_no_target(old, new, tmp_pa
     assert new.client.send("room", b"third").seq == 3
 
 
+@pytest.mark.part("programs")
 def test_a_target_takes_only_later_runs_of_its_own_export(old, new, tmp_path) -> None:
     export_to(old, tmp_path / "moved")
     shutil.copytree(tmp_path / "moved", tmp_path / "older")
@@ -183,6 +186,7 @@ def test_stored_times_move_and_stay_in_order_across_sessions_and_rounds(old, new
         assert (times[1], len(times[1])) == (times[0], 6)
 
 
+@pytest.mark.part("programs")
 def test_a_round_reads_no_file_whose_rows_are_present(old, new, tmp_path, monkeypatch) -> None:
     move(old, new, tmp_path)
     export_to(old, tmp_path)

@@ -86,6 +86,7 @@ def test_trimmed_rows_are_skipped_unless_they_are_revived(old, new, move, tmp_pa
         assert shown(archive) == [(1, b"a"), (2, b"b"), (3, b"c")]
 
 
+@pytest.mark.part("programs")
 def test_any_number_of_messages_may_expire_between_two_rounds(old, new, move) -> None:
     move()
     for _ in range(2):
@@ -142,6 +143,7 @@ def test_excluded_sessions_and_dry_runs_change_nothing(old, new, move) -> None:
     assert new.client.heads(["room"]) == {"room": 0}
 
 
+@pytest.mark.part("programs")
 def test_a_lost_description_is_reported_and_written_again(old, new, move, tmp_path, monkeypatch) -> None:
     give_clients(monkeypatch, export_file_items_max=2)
     for seq in (1, 2, 3):

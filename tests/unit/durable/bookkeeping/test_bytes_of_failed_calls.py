@@ -136,6 +136,7 @@ async def test_discarding_frees_the_copies_and_leaves_the_calls_and_the_other_fa
         assert await (await rare.resume()).result() == 3
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_a_call_that_was_resumed_since_the_count_is_discarded_only_after_it_has_ended(system):
     async with system.working(app):
@@ -153,6 +154,7 @@ async def test_a_call_that_was_resumed_since_the_count_is_discarded_only_after_i
     assert await resumed.result() == len(DOCUMENT)
 
 
+@pytest.mark.part("programs")
 @pytest.mark.bounds(failures_counted_max=2)
 @in_system
 async def test_a_count_reads_no_notes_from_before_its_sample(system):

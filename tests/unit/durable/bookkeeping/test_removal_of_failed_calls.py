@@ -385,6 +385,7 @@ async def test_a_restricted_client_cannot_delete_an_actor(system):
     assert len(await system.bodies("Order/1")) == 1
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_forget_is_refused_while_a_call_runs_and_removes_it_once_it_has_failed(system):
     world.slow_s = 3
@@ -399,6 +400,7 @@ async def test_forget_is_refused_while_a_call_runs_and_removes_it_once_it_has_fa
         assert (await kept(system), await failed(system)) == (b"", [])
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_a_call_that_was_replaced_before_it_ran_is_kept_with_its_new_arguments(system):
     handle = await order(system).add.start(SECRET)
@@ -427,6 +429,7 @@ async def test_erasing_any_message_of_a_chain_erases_its_continuations_and_none_
     await until_off_disk(system, SECRET)
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_a_waiting_continuation_does_not_run_after_a_restricted_erasure(system):
     async with system.working(app):
@@ -466,6 +469,7 @@ async def test_a_skipped_call_is_erased_although_no_worker_has_published_its_not
     await until_off_disk(system, SECRET)
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_erasing_covers_the_work_of_an_attempt_that_was_never_committed(system):
     original = failure_keeper.keep_work

@@ -140,6 +140,7 @@ def test_a_flood_of_refusals_with_steps_keeps_the_newest_and_evicts_no_other_kin
         handles[0].resume()
 
 
+@pytest.mark.part("programs")
 @pytest.mark.parametrize(
     "arguments",
     [{"step_bytes": 300_000}, {"data": bytes(300_000)}, {"data": bytes(5_000_000)}],

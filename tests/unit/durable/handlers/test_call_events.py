@@ -237,6 +237,7 @@ def test_each_call_of_an_actor_has_its_own_events_even_if_it_is_one_way_or_not_a
     assert [values_of(show.plain.handle(seq).events()) for seq in reversed(seqs)] == calls[::-1]
 
 
+@pytest.mark.part("programs")
 def test_a_thread_streams_many_events_in_order(system):
     handle = system.client.actor(Show, "s").stream.start(30_000)
     assert values_of(handle.events()) == handle.result()
@@ -350,6 +351,7 @@ def test_a_reader_ends_with_a_call_that_is_cancelled_or_forgotten(system, monkey
     assert [*again.events()] == []
 
 
+@pytest.mark.part("programs")
 @pytest.mark.parametrize(
     ("how", "error"), [("object", "converts to JSON"), ("large", "limit is 262,144"), ("many", "may take 67,108,864 bytes")]
 )

@@ -138,6 +138,7 @@ async def test_handler_retries_continue_through_an_outage_and_a_worker_restart(s
     assert all(0.75 * full <= delay < full + 0.1 for delay, full in zip(delays, (1, 2, 4, 8), strict=True))
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_an_operators_retry_gives_a_parked_session_a_full_set_of_new_attempts(system: System) -> None:
     attempts = []

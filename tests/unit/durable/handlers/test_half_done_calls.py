@@ -331,6 +331,7 @@ def test_parents_go_on_waiting_and_their_client_learns_of_the_error(system):
     assert (through.result(1), done) == ("charge", ["charge", "mail"])
 
 
+@pytest.mark.part("programs")
 @pytest.mark.parametrize("starts", [False, True])
 def test_a_child_counts_as_work(system, starts):
     handle = system.client.actor(Order, "1").after_child.start(starts)

@@ -47,6 +47,7 @@ def commits_of(session: str) -> str:
 # ---------------------------------------------------------------------- states
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_many_waiting_messages_are_handled_with_a_single_commit(system: System) -> None:
     async with system.working(app := app_of(), limits=tuned(commits_kept_max=3)):
@@ -235,6 +236,7 @@ async def test_the_ctx_newer_property_ignores_messages_sent_by_the_handler_itsel
     assert await system.bodies("s") == [b"a", b"b", b"c", b"a", b"b+c"]
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_timers_that_were_not_cancelled_fire_once_on_time_after_a_restart(system: System) -> None:
     rung = []
@@ -261,6 +263,7 @@ async def test_timers_that_were_not_cancelled_fire_once_on_time_after_a_restart(
 # ---------------------------------------------------------------------- failures and operator commands
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_a_message_that_always_fails_parks_only_its_session_until_it_is_skipped(system: System) -> None:
     calls = []
@@ -318,6 +321,7 @@ async def test_a_session_parked_by_a_handler_bug_continues_after_a_fix_and_retry
         assert await app.state(system.client, "s", after=1) == {"seen": [1]}
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_messages_trimmed_before_they_were_handled_park_the_session(system: System) -> None:
     async with system.working(app := app_of()):
@@ -370,6 +374,7 @@ async def test_a_send_whose_number_is_already_taken_parks_its_session(system: Sy
     assert await system.bodies("out") == [b"of another past", b"b"]
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_a_session_in_an_endless_send_loop_can_be_paused_and_resumed(system: System) -> None:
     async with system.working(app := app_of(lambda event, ctx: ctx.send("s", b""))):
@@ -401,6 +406,7 @@ async def test_a_slow_session_delays_worker_shutdown_but_not_other_sessions(syst
     assert await app.state(system.client, "s") == {"seen": [1]}
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_the_shares_of_a_killed_worker_move_to_another_worker_immediately(system: System) -> None:
     async with system.working(app := app_of(), 0, 2) as first, system.working(app, 1, 2):
@@ -412,6 +418,7 @@ async def test_the_shares_of_a_killed_worker_move_to_another_worker_immediately(
         assert now() - began < 0.05
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_a_removed_group_starts_from_scratch(system: System) -> None:
     async with system.working(app := app_of()):
@@ -426,6 +433,7 @@ async def test_a_removed_group_starts_from_scratch(system: System) -> None:
     assert await system.bodies("out") == [b"a", b"a", b"b"]
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_a_worker_stopped_during_a_slow_call_releases_its_partitions_immediately(system: System) -> None:
     async def slow(event: Event, ctx: Context) -> None:

@@ -230,6 +230,7 @@ def test_a_rebuild_repeats_the_keys_and_draws_of_scheduled_calls_and_children(sy
     assert app.rebuild(system.client, Till).unchanged == 1
 
 
+@pytest.mark.part("programs")
 def test_a_waiting_call_keeps_its_draws_in_a_move(system, tmp_path):
     till(system).draw_and_wait.start()
     system.settle()

@@ -65,6 +65,7 @@ async def test_delete_changes_nothing_if_a_handler_keeps_anything(system, body, 
         assert await client.grants("ann") == {"desk-1": "write"}
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_over_http_only_a_request_to_forget_removes_a_state(system):
     async with working(system) as client, keyed_gateway(system.new_client) as gateway:
@@ -118,6 +119,7 @@ async def test_a_handler_that_is_at_work_builds_no_state_from_deleted_messages(s
         assert await slow.state(system.client, "desk-1") == {"mine": True}
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_a_conditional_deletion_that_is_overtaken_skips_no_message(system):
     once = MutationSender.once

@@ -49,6 +49,7 @@ def ann(system):
     return system.client.actor(Account, "ann")
 
 
+@pytest.mark.sampled("programs", every=6)
 @DAILY
 @pytest.mark.parametrize("obstacle", ["long call", "outage"])
 @pytest.mark.parametrize(("merge", "days"), [(False, [2, 3, 4, 5, 6, 7]), (True, [2, 7])])
@@ -65,6 +66,7 @@ def test_the_due_times_that_have_passed_yield_one_call_each_or_one_in_all(system
     assert [one.merge for one in ann.pay.schedules()] == [merge]
 
 
+@pytest.mark.part("programs")
 @DAILY
 def test_overdue_calls_keep_their_place_among_other_calls_and_before_an_unschedule(system, ann, times):
     system.stop(app)
@@ -79,6 +81,7 @@ def test_overdue_calls_keep_their_place_among_other_calls_and_before_an_unschedu
     assert (count.result(), len(paid)) == (2, 4)
 
 
+@pytest.mark.part("programs")
 @pytest.mark.parametrize(("new_amount", "amounts"), [(9, [1, 1, 1, 9, 9]), (1, [1] * 5)])
 def test_a_long_call_that_replaces_a_schedule_loses_none_of_its_overdue_calls(system, ann, new_amount, amounts):
     ann.pay.schedule(cron="@daily", name="allowance")(1)
@@ -104,6 +107,7 @@ def test_setting_a_schedule_again_changes_only_whether_it_merges_and_warns_if_th
     assert "now makes a call for each: if one call is enough, pass merge=True" in caplog.text
 
 
+@pytest.mark.part("programs")
 @pytest.mark.parametrize("periods", [11, full_size(1_100)])
 @pytest.mark.filterwarnings("ignore:.*calls behind")
 def test_a_schedule_that_is_far_behind_makes_all_its_calls_and_warns(caplog, periods):

@@ -70,6 +70,7 @@ def test_a_skipped_call_keeps_its_error_whatever_that_quotes(system):
     assert [one.error_type for one in app.calls(system.client, status="failed")] == ["TerminalError"]
 
 
+@pytest.mark.part("programs")
 def test_a_call_whose_recorded_failure_recurs_needs_a_choice(system):
     system.client.actor(Order, "1").pay.send()
     system.settle()

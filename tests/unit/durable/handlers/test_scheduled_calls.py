@@ -61,6 +61,7 @@ def test_setting_the_same_interval_schedule_again_does_not_delay_its_next_call(s
     assert notes_after(system, hours=1) == ["tick"] * 3
 
 
+@pytest.mark.part("programs")
 def test_a_schedule_that_merges_makes_one_call_for_several_missed_due_times(system):
     system.client.actor(Diary, "ann").note.schedule(cron="*/10 * * * *", merge=True)("tick")
     assert notes_after(system, minutes=30) == ["tick"] * 3

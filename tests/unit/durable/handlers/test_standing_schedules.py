@@ -91,6 +91,7 @@ def test_the_same_repeating_schedule_may_be_set_again_in_any_spelling(system, an
     assert paid == ["landlord"]
 
 
+@pytest.mark.part("programs")
 @pytest.mark.parametrize("at", [NOW - DAY, NOW + DAY / 2])
 @pytest.mark.parametrize("is_own", [True, False])
 def test_a_named_schedule_runs_once_however_often_it_is_set(system, ann, at, is_own):
@@ -109,6 +110,7 @@ def test_a_named_schedule_with_another_time_or_other_arguments_runs(system, ann)
     assert paid == ["a", "a", "b"]
 
 
+@pytest.mark.part("programs")
 def test_a_past_schedule_whose_run_may_be_forgotten_is_refused(system, ann):
     for k in range(schedule_rules.RUNS_MAX - 2):  # These are the newest, so they leave room for two others.
         ann.pay.schedule(at=NOW - DAY, name=f"other {k}")("other")

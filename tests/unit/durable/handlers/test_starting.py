@@ -38,6 +38,7 @@ async def test_a_worker_that_starts_during_an_outage_works_afterwards(system: Sy
     assert caplog.text.count("the worker waits for the system") == 1
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_a_worker_can_be_stopped_while_it_waits_for_the_system(system: System) -> None:
     worker, ready = HandlerWorker(app.group, system.client, WorkerSlot("late", "w", 0, 1)), []

@@ -162,6 +162,7 @@ async def test_repeating_the_same_call_under_one_step_name_is_an_error_and_runs_
     assert calls == [[1], "log"]
 
 
+@pytest.mark.part("programs")
 @in_loop
 async def test_a_step_and_its_fallback_step_never_both_take_effect_even_if_the_handler_crashes_twice():
     async def scenario(*crashes):

@@ -91,6 +91,7 @@ async def test_each_kind_of_due_work_counts_from_its_due_time_until_a_worker_beg
         assert await behind(system) == NOTHING
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_a_signal_and_a_stop_count_from_the_first_ones_arrival(system):
     async with system.working(app):

@@ -165,6 +165,7 @@ def test_the_old_seq_of_a_skipped_call_names_the_new_seq(system):
     assert raised.value.resumed_as == later.seq
 
 
+@pytest.mark.part("programs")
 def test_the_old_handle_reaches_the_continuation(system):
     handle = failed_parcel(system, "ship", True)
     assert (handle.done(), handle.signal("go", "too early")) == (True, False)
@@ -175,6 +176,7 @@ def test_the_old_handle_reaches_the_continuation(system):
     assert (handle.done(), later.result()) == (True, ["now"])
 
 
+@pytest.mark.part("programs")
 def test_a_keyed_signal_counts_once_for_all_seqs(system):
     start(system)
     handle = system.client.actor(Parcel, "a").vote.start()
@@ -265,6 +267,7 @@ def test_a_parents_signal_reaches_its_child_whenever_that_is_resumed(system, is_
     assert handle.result() == ["once"]
 
 
+@pytest.mark.part("programs")
 def test_a_seq_in_a_field_leads_to_the_resumed_child(system):
     async def scenario(child):
         return await child.done(), await child.cancel(running=True)
@@ -299,6 +302,7 @@ def test_a_method_that_has_failed_with_the_error_of_a_stored_seq_gets_the_new_re
     assert later.result() == ["kept"]
 
 
+@pytest.mark.part("programs")
 def test_a_continued_child_with_a_journal_does_not_time_out(system):
     async def scenario(ctx):
         try:
@@ -372,6 +376,7 @@ def test_a_retry_does_not_revive_a_child_that_its_parent_has_given_up(system, us
     assert (handle.result(), effects) == (None, [*expected, "mail"])
 
 
+@pytest.mark.part("programs")
 def test_a_retry_does_not_continue_a_child_that_a_client_has_cancelled(system):
     async def scenario(ctx):
         return await parcel(ctx).ship()
@@ -384,6 +389,7 @@ def test_a_retry_does_not_continue_a_child_that_a_client_has_cancelled(system):
     assert effects == ["hold a"]
 
 
+@pytest.mark.part("programs")
 def test_a_resumed_parent_does_not_make_a_stopped_child_again(system):
     async def scenario(ctx):
         return await parcel(ctx, "b").ship(True)

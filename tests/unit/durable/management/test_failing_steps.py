@@ -227,6 +227,7 @@ async def test_a_signal_neither_ends_the_delay_nor_hides_the_step(system):
         assert await statuses(system) == []
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_many_failing_steps_are_counted_and_all_retried(system, caplog):
     async with system.working(app):
@@ -287,6 +288,7 @@ async def test_a_step_that_has_failed_for_good_is_no_longer_listed(system):
         assert await statuses(system) == ["running"]
 
 
+@pytest.mark.part("programs")
 @pytest.mark.parametrize("kind", ODD_ERRORS)
 @in_system
 async def test_any_error_is_reported_within_bounds(system, caplog, capsys, kind):

@@ -129,6 +129,7 @@ async def test_forgetting_removes_a_members_former_rooms_from_the_files_of_the_s
     assert not stored(root, b"private")
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_forgetting_cancels_a_running_call_and_skips_the_waiting_messages(system: System) -> None:
     running, cancelled = asyncio.Event(), asyncio.Event()
@@ -261,6 +262,7 @@ def order(event: Event, ctx: Context) -> None:
     ctx.state = Order(int(event.body), at=datetime(2030, 1, 2, tzinfo=UTC), lines=[Line()], counts={"a": 1}, extra=[1, "b"])
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_the_ids_method_lists_exactly_the_sessions_of_the_given_handler(system: System) -> None:
     """This includes trimmed sessions, and sessions with long or unprintable names."""
@@ -343,6 +345,7 @@ async def test_a_rebuild_replays_messages_and_fired_timers(system: System) -> No
     assert await system.bodies("out") == [b"send 1", b"send 2"]
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_a_rebuild_loses_no_message_while_a_worker_is_handling_the_session(system: System) -> None:
     old, new = app_of(), app_of(count_twice)
@@ -507,6 +510,7 @@ async def test_forgetting_an_actor_deletes_its_results(system: System, root: Pat
         assert await ann.deposit.result(again.seq) == "receipt 1"
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_rebuilt_actors_keep_their_results(system: System) -> None:
     """A call that failed originally has no effect in the rebuild either."""

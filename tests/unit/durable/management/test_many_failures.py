@@ -57,6 +57,7 @@ def test_resuming_each_failure_reads_each_note_a_few_times(handles, monkeypatch)
     assert len(read) < 15 * FAILURES
 
 
+@pytest.mark.part("programs")
 def test_a_forgotten_actors_resumed_call_is_not_remembered(system, handles) -> None:
     assert handles[0].resume().result() == 0
     system.client.forget("Till/one")

@@ -94,6 +94,7 @@ def continue_twice(system, method):
     assert system.client.heads(["Order/1"]) == {"Order/1": 4}
 
 
+@pytest.mark.part("programs")
 @pytest.mark.parametrize("method", ["add", "pay"])
 def test_a_rebuild_replays_a_chain_once_with_the_key_and_the_time_of_its_origin(system, method):
     continue_twice(system, method)

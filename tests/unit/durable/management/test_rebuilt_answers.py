@@ -139,6 +139,7 @@ def test_a_random_result_is_not_replaced(system, is_json):
     assert "ctx.uuid()" in reason
 
 
+@pytest.mark.part("programs")
 def test_every_result_is_compared_wherever_it_is_stored(system):
     concert, _ = Shop().open(system)
     for _ in range(70):
@@ -164,6 +165,7 @@ def test_a_call_that_nobody_awaited_may_return_anything(system):
     assert is_rebuilt(system, Shop(changed_at(1)).app)
 
 
+@pytest.mark.part("programs")
 def test_failed_calls_stay_failed_however_many_there_are(system):
     concert, _ = Shop().open(system)
     for _ in range(20):
@@ -245,6 +247,7 @@ def test_another_answer_is_no_reason_to_refuse_an_unchanged_state(system):
 # ---------------------------------------------------------------------- answers that are no longer stored
 
 
+@pytest.mark.part("programs")
 def test_after_results_have_expired_a_rebuild_may_only_add_fields(system):
     concert, _ = Shop().open(system)
     for _ in range(40):
@@ -292,6 +295,7 @@ def test_expired_calls_without_a_return_value_prevent_nothing(system):
 # ---------------------------------------------------------------------- replies
 
 
+@pytest.mark.part("programs")
 def test_replies_are_compared(system):
     concert, fan = Shop().open(system)
     for _ in range(3):
@@ -346,6 +350,7 @@ def test_after_a_reply_is_gone_a_rebuild_may_only_add_fields(system, loss):
     assert is_rebuilt(system, Shop(state=CountedTickets).app)
 
 
+@pytest.mark.part("programs")
 def test_the_replies_before_an_actor_was_forgotten_are_not_compared(system):
     _, fan = Shop(at_random).open(system)
     fan.buy()

@@ -30,6 +30,7 @@ def diary(suffix):
     return app, Diary
 
 
+@pytest.mark.part("programs")
 @pytest.mark.parametrize("texts", [["a"], ["a", "b"], ["a", "bad", "c", "d"]])
 def test_an_actor_can_be_rebuilt_after_16_runs_of_its_schedules(system, texts):
     old, cls = diary("")

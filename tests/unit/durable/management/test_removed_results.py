@@ -53,6 +53,7 @@ async def as_in_earlier_release(operation) -> None:
         await operation
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_removing_a_group_deletes_its_archived_results(system: System) -> None:
     await call_old_app(system)

@@ -345,6 +345,7 @@ def test_a_continuation_that_was_stored_in_time_runs_however_long_it_waits(syste
     assert (resumed.result(), len(world.charges)) == (30, 1)
 
 
+@pytest.mark.part("programs")
 @pytest.mark.bounds(refusals_in_burst_max=5)
 def test_a_flood_of_refusals_is_kept_in_part_and_hides_no_other_failure(system):
     system.start(app)

@@ -167,6 +167,7 @@ async def test_a_child_that_works_or_is_paused_leaves_its_caller_hung(system):
         assert [one["for_s"] for one in hung] == [pytest.approx(15, abs=2)] * 2
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_a_wait_in_memory_hides_no_step_beside_it(system):
     async def script(ctx):
@@ -223,6 +224,7 @@ async def test_a_retry_does_not_repeat_a_sleep(system):
         assert shop.steps == ["wake"]
 
 
+@pytest.mark.part("programs")
 @pytest.mark.parametrize("is_stopped", [False, True])
 @in_system
 async def test_a_skip_ends_one_suspended_call_without_its_compensation(system, is_stopped):
@@ -304,6 +306,7 @@ async def test_a_suspended_call_is_forgotten_only_once_it_is_stopped(system):
         assert await troubles(system) == (0, [])
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_a_call_forgets_its_actor_after_a_wait_and_the_next_keeps_its_signal(system):
     async def script(ctx):

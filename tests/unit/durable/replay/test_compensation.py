@@ -329,6 +329,7 @@ def test_a_claim_makes_a_stopped_call_run_again(system):
     assert (ending(system, handle), ran[-1]) == ("CallCancelled", "refund")
 
 
+@pytest.mark.part("programs")
 @fails_without(Stop, "_deliver", "isinstance(request.subject, str)", "False")
 @pytest.mark.filterwarnings("ignore:.*was not compensated")
 def test_a_second_crash_continues_the_compensation_of_an_unrecorded_step(system):
@@ -339,6 +340,7 @@ def test_a_second_crash_continues_the_compensation_of_an_unrecorded_step(system)
     assert ran == ["check", "charge", "look up", "refund"]
 
 
+@pytest.mark.part("programs")
 @fails_without(Attempt, "record_request", "is_decisive=has_paused", "is_decisive=False")
 @pytest.mark.bounds(unrecorded_pause_ms=100)
 def test_a_step_after_a_long_pause_is_recorded_before_it_begins(system):
@@ -390,6 +392,7 @@ def test_a_compensation_that_keeps_failing_parks_the_call_until_it_works(system)
     assert (ending(system, handle), ran) == ("CallCancelled", ["reserve hotel", "release hotel"])
 
 
+@pytest.mark.part("programs")
 @fails_without(Failures, "after_failure", "result.is_undoing and result.attempts_max != 1", "False")
 def test_so_it_does_whatever_the_method_s_own_policy_says(system):
     failures.extend(ConnectionError("down") for _ in range(20))

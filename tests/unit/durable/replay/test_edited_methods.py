@@ -254,6 +254,7 @@ def test_each_pass_of_a_loop_takes_effect_once_if_the_operator_accepts_all(shop,
     assert got == paid[-len(got) :]
 
 
+@pytest.mark.part("programs")
 @pytest.mark.parametrize("old", ["await call(1); await day()", "await call(1, name='n'); await day()", loop(1, 1, 1)])
 def test_no_choice_lets_an_added_call_take_the_record_of_the_next_one(shop, old):
     handle, _ = accepted_daily(shop, old, old.replace("await call(", "await call(9); await call("))
@@ -364,6 +365,7 @@ def test_a_fix_may_change_or_remove_the_step_that_has_failed(shop, fix):
     assert handle.result() == shop.paid == [1]
 
 
+@pytest.mark.part("programs")
 def test_a_step_that_has_failed_is_not_retried_before_the_replay_has_reached_what_precedes_it(shop):
     body = "await step('b', 2); await ctx.once('split', lambda: paid.append(1 // {}))"
     shop.deploy(method(f"await step('a', 1); {body.format(0)}"))

@@ -259,6 +259,7 @@ def test_a_step_that_outlasts_a_failed_gather_is_not_repeated():
     assert runs == [1]
 
 
+@pytest.mark.part("programs")
 def test_a_large_journal_replays_its_steps_and_calls():
     people, runs = [f"{k:03}" for k in range(120)], []
 

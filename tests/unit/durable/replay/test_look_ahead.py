@@ -139,6 +139,7 @@ def test_a_choice_that_is_still_open_when_a_rename_arrives_is_withdrawn(waiting)
     assert "has other arguments" in deploy(system, handle, changed)
 
 
+@pytest.mark.part("programs")
 def test_a_rename_that_an_added_step_hides_is_refused_once_that_has_run(waiting):
     system, handle = waiting
     reason = deploy(system, handle, shop(before(CHARGE, SCORED), RENAMED)[0])
@@ -154,6 +155,7 @@ ADDITIONS = [
 ]
 
 
+@pytest.mark.part("programs")
 @pytest.mark.parametrize("command", ["check", "retry"])
 def test_the_reason_lists_exactly_what_the_choice_then_runs(waiting, command):
     (system, handle), (app, _) = waiting, shop(*ADDITIONS)
@@ -170,6 +172,7 @@ def test_the_reason_lists_exactly_what_the_choice_then_runs(waiting, command):
     assert effects == ["pay 2", "block 7", "remind", "remind", "ship"]
 
 
+@pytest.mark.part("programs")
 def test_a_removed_step_and_one_that_is_added_elsewhere_are_no_rename(waiting):
     system, handle = waiting
     removal = 'receipt = await ctx.once("charge", pay, 10, ctx.step_key)', "receipt = {'cents': 10}"

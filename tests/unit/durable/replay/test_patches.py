@@ -54,6 +54,7 @@ def begin(shop, id, *signals):
     return signal(shop, handle, *signals)
 
 
+@pytest.mark.part("programs")
 def test_a_patch_survives_a_rollback_and_a_second_deploy(shop):
     shop.deploy(method(OLD))
     early, passed = begin(shop, "early"), begin(shop, "passed", "a")

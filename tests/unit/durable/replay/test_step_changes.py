@@ -288,6 +288,7 @@ def test_a_rebuild_may_compute_another_value_than_the_one_that_was_in_doubt(syst
     assert app.rebuild(system.client, Depot).refused == {}
 
 
+@pytest.mark.part("programs")
 def test_one_change_among_many_steps_on_a_large_value_is_noticed(system):
     async def body(depot, ctx):
         numbers = [0] * 150_000
@@ -369,6 +370,7 @@ def test_a_deploy_may_add_a_field_to_a_value_in_doubt(system):
     assert (system.failures, handle.result()) == ([], "done")
 
 
+@pytest.mark.part("programs")
 @pytest.mark.parametrize("has_context", [False, True])
 @pytest.mark.parametrize("make", [Basket, lambda: SimpleNamespace(items=[], api=Api())])
 def test_only_a_tool_that_is_no_step_may_change_the_agents_context(system, make, has_context):

@@ -419,6 +419,7 @@ def test_a_stopped_call_that_no_longer_reaches_a_child_is_parked(system):
 # ---------------------------------------------------------------------- the choices
 
 
+@pytest.mark.part("programs")
 @pytest.mark.parametrize("padding", [0, 300], ids=["small journal", "logged journal"])
 @pytest.mark.filterwarnings("error::RuntimeWarning")
 def test_a_parked_call_goes_on_anyway_under_its_key(system, padding):
@@ -492,6 +493,7 @@ def test_the_other_path_after_a_revoked_failure_is_no_rename(system, by_child):
     assert world.effects == ["audit", "charge", "ship"]
 
 
+@pytest.mark.part("programs")
 @pytest.mark.parametrize("by_child", [False, True])
 def test_going_on_anyway_runs_the_request_whose_recorded_failure_ends_the_call(system, by_child):
     world.bugs.add("charge")
@@ -515,6 +517,7 @@ def test_a_request_that_fails_again_after_that_choice_runs_only_once_more(system
     assert [one.error_type for one in app.calls(system.client, status="failed")] == ["RuntimeError"]
 
 
+@pytest.mark.part("programs")
 def test_a_failure_that_the_method_has_survived_stays_after_that_choice(system):
     world.bugs |= {"charge", "close"}
     system.client.actor(Order, "1").dunning.start()
@@ -524,6 +527,7 @@ def test_a_failure_that_the_method_has_survived_stays_after_that_choice(system):
     assert world.effects == ["open", "remind", "close"]
 
 
+@pytest.mark.part("programs")
 def test_a_stopped_call_does_not_start_afresh(system):
     world.bugs.add("release")
     system.client.actor(Service, "stock").hold.send()
@@ -568,6 +572,7 @@ def test_a_change_that_leaves_the_arguments_equal_needs_no_choice(system, form):
     assert world.effects[-1] == "ship"
 
 
+@pytest.mark.part("programs")
 @pytest.mark.parametrize("names_another_actor", [False, True])
 def test_a_started_child_continues_after_a_change_before_the_later_starts_are_reached(system, names_another_actor):
     world.bugs.add("charge")
@@ -581,6 +586,7 @@ def test_a_started_child_continues_after_a_change_before_the_later_starts_are_re
     assert ["the replay differs" in one.error for one in system.failures] == [True] * names_another_actor
 
 
+@pytest.mark.part("programs")
 def test_a_step_that_has_failed_runs_with_the_corrected_state(system):
     world.bugs.add("charge")
     failed_checkout(system, "argument").add(500)
@@ -612,6 +618,7 @@ def test_a_change_is_remembered_through_a_continuation_that_fails_too(system):
 # ---------------------------------------------------------------------- draws and waits
 
 
+@pytest.mark.part("programs")
 @pytest.mark.parametrize("draw", ["uuid", "random"])
 @pytest.mark.parametrize("in_task", [False, True])
 def test_a_further_draw_parks_a_call_until_the_rollback(system, draw, in_task):
@@ -641,6 +648,7 @@ def test_a_loop_that_draws_values_between_its_tries_is_replayed_as_it_ran(system
     assert issued == redeemed
 
 
+@pytest.mark.part("programs")
 @pytest.mark.parametrize("form", ["name", "actor"])
 def test_a_newer_state_does_not_repeat_a_charge_under_another_name(system, form):
     failed_checkout(system, form).add(500)
@@ -652,6 +660,7 @@ def test_a_newer_state_does_not_repeat_a_charge_under_another_name(system, form)
     assert world.effects[-1] == "ship"
 
 
+@pytest.mark.part("programs")
 @pytest.mark.parametrize("days", [10, 40])
 def test_a_renamed_wait_does_not_begin_again(system, days):
     system.client.actor(Order, "1").subscribe.start()
@@ -664,6 +673,7 @@ def test_a_renamed_wait_does_not_begin_again(system, days):
     assert (world.effects, app.calls(system.client)) == (["charge 0", "charge 1", "charge 2"], [])
 
 
+@pytest.mark.part("programs")
 @pytest.mark.parametrize("failing", ["charge", "after charge"])
 def test_a_removed_step_that_the_replay_has_gone_by_keeps_no_wait_from_beginning(system, failing):
     world.bugs.add(failing)
@@ -696,6 +706,7 @@ def test_a_removed_step_before_a_continued_child_keeps_no_later_wait_from_beginn
 # ---------------------------------------------------------------------- the stop of a failed call is no choice
 
 
+@pytest.mark.part("programs")
 @pytest.mark.parametrize("edits", [(), ["ships by call"]])
 def test_stopping_a_failed_call_does_not_ship_what_it_has_refunded(system, edits):
     world.bugs.add("own")
@@ -707,6 +718,7 @@ def test_stopping_a_failed_call_does_not_ship_what_it_has_refunded(system, edits
     assert (world.effects, app.calls(system.client)) == (["charge", "refund", "apologize"], [])
 
 
+@pytest.mark.part("programs")
 @pytest.mark.filterwarnings("error::RuntimeWarning")
 def test_stopping_a_failed_call_that_has_acted_on_its_failure_runs_nothing_again(system):
     world.bugs.add("ship")

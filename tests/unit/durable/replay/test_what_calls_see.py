@@ -329,6 +329,7 @@ def orders(release):
     return app, Order, Basket
 
 
+@pytest.mark.part("programs")
 @pytest.mark.parametrize("first_release", [0, 1], ids=["a deploy during the call", "an older caller"])
 def test_a_field_that_an_argument_s_class_has_gained_keeps_its_default(system, first_release):
     _, order, basket = orders(0)

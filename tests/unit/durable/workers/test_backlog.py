@@ -78,6 +78,7 @@ async def test_a_message_overtakes_the_backlog_of_another_client(system: System,
     assert Counter(ran) == Counter([("s-light", 1), *((f"s{k}", 1) for k in range(800))])
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_an_awaited_call_overtakes_the_one_way_calls_of_its_own_client(system: System) -> None:
     ran: list[str] = []
@@ -103,6 +104,7 @@ async def test_an_actor_that_fans_out_takes_turns_with_another_of_its_class(syst
     assert ran.index("light-0") < 300
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_a_commit_does_not_wait_for_all_the_sends_of_a_fan_out(system: System) -> None:
     posted: list[str] = []

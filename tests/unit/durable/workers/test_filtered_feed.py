@@ -47,6 +47,7 @@ async def start_feeds(system: System, handled: list[tuple[str, int]]) -> None:
     await until(lambda: len(handled) == 8)
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_unwanted_messages_do_not_reach_a_worker_but_its_checkpoints_pass_them(system: System, fed) -> None:
     async with system.working(app_of(handled := [], "order/*")):
@@ -65,6 +66,7 @@ async def test_unwanted_messages_do_not_reach_a_worker_but_its_checkpoints_pass_
     assert [session for session in fed if not session.startswith("order/")] == []
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_a_deploy_with_a_new_handler_gets_the_messages_that_the_old_worker_was_spared(system: System) -> None:
     async with system.working(app_of(old := [], "order/*"), 0, 2) as old_worker:
@@ -80,6 +82,7 @@ async def test_a_deploy_with_a_new_handler_gets_the_messages_that_the_old_worker
     assert sorted(new) == [(f"chat/{k}", seq) for k in range(8) for seq in (1, 2)]
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_added_partitions_filter_their_feeds_too(system: System, fed) -> None:
     async with system.working(app_of(handled := [], "order/*")):
@@ -112,6 +115,7 @@ async def send_to_each(system: System, prefix: str, body: bytes = b"") -> None:
         await system.client.send(f"{prefix}/{k}", body)
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_a_worker_gets_the_alarms_of_its_handlers_whichever_group_its_slot_names(system: System) -> None:
     async with system.working(app_with_timers(fired := []), is_rival=True):

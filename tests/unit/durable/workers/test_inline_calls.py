@@ -33,6 +33,7 @@ async def test_a_method_that_cancels_the_current_task_does_not_stop_its_worker(s
         assert [await system.client.actor(Canceller, "a").cancel() for _ in range(5)] == [1, 2, 3, 4, 5]
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_a_result_that_is_too_large_gets_no_advice_about_the_state(system):
     async with system.working(app):

@@ -179,6 +179,7 @@ def test_large_and_small_calls_keep_their_order(system):
     assert seen(system) == sizes
 
 
+@pytest.mark.part("programs")
 @pytest.mark.parametrize("plain_size", [1, 900_000])
 def test_values_that_fit_into_a_commit_only_one_by_one(system, plain_size, monkeypatch):
     commits, pack = [], dispatcher.pack_commit
@@ -196,6 +197,7 @@ def test_a_plain_message_must_fit_into_the_commit(system):
         source(system).crowd(LARGE)
 
 
+@pytest.mark.part("programs")
 def test_schedules_have_large_arguments(system):
     source(system).plan()
     system.settle()
@@ -204,6 +206,7 @@ def test_schedules_have_large_arguments(system):
     assert seen(system) == [LARGE, 2_500_000, LARGE]
 
 
+@pytest.mark.part("programs")
 @pytest.mark.bounds(journal_bytes_max=100_000)
 def test_a_replayed_gather_has_only_references_in_its_journal_and_writes_nothing_again(system, written):
     handle = source(system).fan_out.start(4)
@@ -263,6 +266,7 @@ def assert_all_refused(system, text, size=LARGE):
     assert seen(system) == []
 
 
+@pytest.mark.part("programs")
 def test_values_above_the_limit_are_refused_with_their_size(system):
     assert_all_refused(system, r"would take 67,174,4\d\d bytes .* the limit is 64 MiB", VALUE_BYTES_MAX)
 

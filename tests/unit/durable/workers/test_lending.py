@@ -42,6 +42,7 @@ async def load_from_three_clients(system, app, page):
         await asyncio.gather(*(client.actor(page, k).load.options(timeout_s=200)() for k, client in clients))
 
 
+@pytest.mark.part("programs")
 @pytest.mark.parametrize(("lend_permits", "most_open"), [(None, 1), (False, 1), (True, 2)])
 @in_system
 async def test_the_cap_counts_a_call_that_waits_for_a_limit_unless_its_class_lends(system, caplog, lend_permits, most_open):
@@ -72,6 +73,7 @@ def test_lending_without_a_cap_or_with_another_value_is_refused(options):
         App("app").actor(**options)(Page)
 
 
+@pytest.mark.part("programs")
 @pytest.mark.parametrize(
     ("options", "is_passed"),
     [({}, True), ({"concurrency": 1}, True), ({"concurrency": 1, "lend_permits": False}, False)],
@@ -138,6 +140,7 @@ async def has_ended(call):
     return not future.cancel()
 
 
+@pytest.mark.part("programs")
 @fails_without(TaskMachine, "_activity", "self.uses and self._keeps_permit", "False")
 @in_system
 async def test_the_calls_that_wait_for_a_limit_leave_its_holder_a_permit(system):
@@ -173,6 +176,7 @@ async def test_a_job_can_be_stopped_while_its_calls_wait_with_all_the_permits_of
     assert isinstance(result.exception(), CallFailed)
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_a_leftover_task_may_use_a_limit_while_the_next_call_of_its_actor_waits_for_a_permit(system):
     app, tasks = App("app"), []
@@ -201,6 +205,7 @@ async def test_a_leftover_task_may_use_a_limit_while_the_next_call_of_its_actor_
         assert await tasks[0] == "entered"
 
 
+@pytest.mark.part("programs")
 @pytest.mark.parametrize("lend_permits", [None, False])
 @in_system
 async def test_a_lock_around_a_retried_step_gives_a_warning_unless_the_class_keeps_its_permits(system, caplog, lend_permits):

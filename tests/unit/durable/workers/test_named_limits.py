@@ -118,6 +118,7 @@ async def test_bursts_that_are_delayed_as_a_whole_are_not_taken_for_a_slow_servi
     assert service.most_within(1) == 20
 
 
+@pytest.mark.part("programs")
 @pytest.mark.parametrize(("burst_s", "bursts"), [(1.5, 1), (0.3, 6)], ids=["once for long", "usually"])
 @in_system
 async def test_the_delay_of_a_starved_worker_is_not_taken_for_a_slow_service(system, burst_s, bursts):
@@ -174,6 +175,7 @@ async def test_a_flood_delays_no_other_actor_or_caller_and_starves_no_costly_use
         await floods
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_a_replayed_step_and_a_cancelled_wait_take_nothing(system):
     service = Service(rate=1, per=timedelta(seconds=20))
@@ -194,6 +196,7 @@ async def test_the_timeouts_of_retry_policies_count_the_work_but_not_the_wait(sy
     assert len(service.names) == 4
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_a_timeout_counts_the_work_between_several_waits(system):
     service, loop = Service(rate=1, per=2), asyncio.get_running_loop()
@@ -253,6 +256,7 @@ async def test_the_limit_holds_while_connections_are_lost_and_a_worker_is_silent
     assert {name for name in service.names if service.names.count(name) > 1} <= interrupted
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_the_status_shows_the_waiting_uses_whose_calls_are_not_hung(system):
     service = Service(rate=4, per=30)
@@ -348,6 +352,7 @@ async def test_hung_uses_time_out_although_a_sibling_waits_for_them(system):
             await system.client.actor(Job, 1).run()
 
 
+@pytest.mark.part("programs")
 @pytest.mark.parametrize(("per_s", "due_s"), [(20, 20), (1, 15)])
 @in_system
 async def test_a_deploy_neither_ends_nor_extends_the_period(system, per_s, due_s):

@@ -139,6 +139,7 @@ async def test_a_block_in_a_method_covers_the_blocks_of_its_concurrent_steps(sys
     provider.check_rates()
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_a_rate_within_itself_does_not_deadlock(system):
     provider = Provider(requests={"rate": 1})
@@ -170,6 +171,7 @@ async def test_a_hung_request_times_out_and_says_so(system):
             await provider.ask(system, [[("requests", 1), ("tokens", 1)]], takes_s=1_000)
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_concurrencies_in_both_orders_get_a_warning_and_time_out(system, caplog):
     provider = Provider(a={"concurrency": 1}, b={"concurrency": 1})

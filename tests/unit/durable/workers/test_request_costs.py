@@ -96,6 +96,7 @@ def test_an_ack_is_fresh_only_if_nothing_has_happened_since(now_s, now_us, doubt
     assert ack.is_fresh(now_s, now_us, doubts) == is_fresh
 
 
+@pytest.mark.part("programs")
 @pytest.mark.parametrize(("method", "count"), [("in_a_row", 5), ("at_once", 1_200)])
 @in_system
 async def test_a_worker_gets_the_results_of_its_calls_without_asking(system, served, method, count):

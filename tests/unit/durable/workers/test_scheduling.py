@@ -90,6 +90,7 @@ class Office:
             await asyncio.sleep(0.05)
 
 
+@pytest.mark.part("programs")
 @pytest.mark.parametrize(("cap", "pause_s"), [(None, 0), (None, 2), (2, 0)], ids=["at once", "after a sleep", "capped"])
 @in_system
 async def test_a_spent_limit_holds_up_no_other_job(system, cap, pause_s):
@@ -115,6 +116,7 @@ async def test_a_step_lends_its_permit_only_once_all_its_tasks_wait(system):
     assert 5 < clock() - began_s < 8
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_a_call_that_waits_for_its_permit_again_holds_no_limit(system):
     office = Office(cap=2)
@@ -145,6 +147,7 @@ async def test_the_status_names_the_party_that_is_held_back_while_it_is(system):
         assert "held_back" not in await group_status.status(system.client, "office")
 
 
+@pytest.mark.part("programs")
 @pytest.mark.parametrize("shape", ["run", "delegate"])
 @pytest.mark.parametrize(("cap", "limit"), [(None, "narrow"), (2, "wide")], ids=["a limit", "a cap"])
 @in_system
@@ -157,6 +160,7 @@ async def test_a_small_job_passes_a_large_one(system, cap, limit, shape):
     assert office.sent.index("small-0") < 10
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_a_small_job_gets_a_slot_beside_the_long_steps_of_a_large_one(system):
     office = Office()
@@ -168,6 +172,7 @@ async def test_a_small_job_gets_a_slot_beside_the_long_steps_of_a_large_one(syst
         worker.cancel()
 
 
+@pytest.mark.part("programs")
 @pytest.mark.parametrize("cap", [None, 3])
 @in_system
 async def test_the_holder_of_a_limit_gets_the_call_that_it_awaits_however_many_wait_for_that_limit(system, cap):
@@ -176,6 +181,7 @@ async def test_the_holder_of_a_limit_gets_the_call_that_it_awaits_however_many_w
         assert await system.client.actor(office.Job, "ann").enclose.options(timeout_s=50)(20) is None
 
 
+@pytest.mark.part("programs")
 @pytest.mark.parametrize(
     ("method", "arguments", "steps"), [("in_a_row", [[1, 12, 1]], 3), ("side_by_side", [12], 12), ("beside_a_long_step", [], 4)]
 )

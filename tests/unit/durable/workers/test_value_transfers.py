@@ -98,6 +98,7 @@ def third_piece(monkeypatch):
     return Gate(monkeypatch, "_append", lambda number: number == 4)
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_reads_are_bounded_and_hold_up_no_small_call(system, patch):
     notes, reads = Gate(patch, "note_use", lambda _: False), Gate(patch, "_read")
@@ -177,6 +178,7 @@ async def test_the_reference_of_a_restricted_caller_is_not_followed(system, patc
     assert reads.calls == 0
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_a_replay_keeps_its_order_however_long_a_result_takes_to_read(system, patch):
     orders.clear()

@@ -313,6 +313,7 @@ async def test_a_read_only_call_has_its_caller_as_its_sender(system):
         assert (await member(http, "cat")("GET", "actor/Wallet/a/who")).json == "cat"
 
 
+@pytest.mark.part("web")
 @in_system
 async def test_a_scheduled_call_has_the_party_that_set_it_as_its_sender(system):
     async with system.working(app), client_of(system) as ann:

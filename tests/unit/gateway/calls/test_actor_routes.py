@@ -451,6 +451,7 @@ async def test_a_class_with_oversized_schemas_can_still_be_called_from_python(sy
 # ---------------------------------------------------------------------- the command line
 
 
+@pytest.mark.part("web")
 @in_system
 async def test_the_command_line_accepts_arguments_as_name_value_pairs_or_json(system):
     """It also shows an actor's state and the methods of a class."""

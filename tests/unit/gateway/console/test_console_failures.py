@@ -347,6 +347,7 @@ async def test_a_resumed_call_of_a_restricted_caller_stays_restricted(system):
         assert "credit" not in effects
 
 
+@pytest.mark.part("web")
 @in_system
 async def test_a_resumed_call_belongs_to_its_first_caller_and_not_to_a_member_named_operator(system):
     async with serving(system) as console:

@@ -505,6 +505,7 @@ async def test_the_systems_view_names_the_worst_actors_first_and_only_readable_o
             assert not re.search("Order/(hung|failing)|bank is down", (await narrow.get(route)).body.decode())
 
 
+@pytest.mark.part("web")
 @in_system
 async def test_a_watcher_lists_the_unfinished_calls_of_the_actors_whose_commits_it_may_read(system: System) -> None:
     async with serving(system, has_key=True) as console:

@@ -114,6 +114,7 @@ async def test_compacted_later_and_divided_grants_all_end(system):
     await client.close()
 
 
+@pytest.mark.part("web")
 @pytest.mark.parametrize("bounds", [tuned(grants_kept_max=kept) for kept in (0, 3, 12)], ids=["0", "3", "12"])
 @in_system
 async def test_grants_end_although_there_are_too_many_to_keep_in_memory(system):

@@ -218,6 +218,7 @@ async def test_forgotten_grants_end_in_a_running_gateway_and_no_worker_repeats_t
         await client.forget(ANN.removesuffix("~"))
 
 
+@pytest.mark.part("web")
 @pytest.mark.parametrize(("session", "route"), [(ANN, "grants/ann"), ("~read/ann", "unread-counts")])
 @in_system
 async def test_a_gateway_keeps_nothing_that_is_forgotten_even_if_it_was_added_meanwhile(system, session, route):

@@ -60,6 +60,7 @@ async def test_only_a_member_who_may_write_watches_presence(system):
         await stream.leave()
 
 
+@pytest.mark.part("web")
 @in_system
 async def test_an_idle_watcher_gets_only_the_keep_alive_of_any_live_reader(system):
     await system.client.grant("ann", "room")
@@ -73,6 +74,7 @@ async def test_an_idle_watcher_gets_only_the_keep_alive_of_any_live_reader(syste
         await watch.leave()
 
 
+@pytest.mark.part("web")
 @pytest.mark.bounds(watched_members_max=3)
 @in_system
 async def test_the_watched_members_are_bounded_and_each_listing_is_charged(system):
@@ -90,6 +92,7 @@ async def test_the_watched_members_are_bounded_and_each_listing_is_charged(syste
         assert clock() - began_s >= 30 / 2 - system.limits.http_burst_ms / 1000
 
 
+@pytest.mark.part("web")
 @in_system
 async def test_only_the_first_list_of_members_after_a_takeover_reads_their_sessions(system, pages):
     client = system.client
@@ -106,6 +109,7 @@ async def test_only_the_first_list_of_members_after_a_takeover_reads_their_sessi
     assert not pages
 
 
+@pytest.mark.part("web")
 @in_system
 async def test_a_new_clients_pages_of_rooms_are_in_order_and_the_first_reads_few_previews(system, pages):
     client, rng, said = system.client, random.Random(0), {}
@@ -132,6 +136,7 @@ async def test_a_new_clients_pages_of_rooms_are_in_order_and_the_first_reads_few
         assert [one.session for one in listed] == [room for room in ordered if (room in ordered[::10]) == hidden]
 
 
+@pytest.mark.part("web")
 @in_system
 async def test_a_member_who_is_forgotten_while_connected_leaves_no_time_behind(system):
     await system.client.grant("ann", "room")

@@ -130,6 +130,7 @@ async def test_a_new_beginning_reaches_open_streams(system):
         await sync.leave()
 
 
+@pytest.mark.part("web")
 @in_system
 async def test_actors_and_back_ends_give_and_list_such_grants(system):
     async with room(system) as (ann, bob), system.working(app):
@@ -196,6 +197,7 @@ async def test_changing_the_level_of_a_grant_keeps_its_history_hidden(system):
         assert await system.client.grants("ann") == {"room": "write"}
 
 
+@pytest.mark.part("web")
 @in_system
 async def test_a_grant_cannot_hide_messages_that_do_not_exist_yet(system):
     async with room(system, 1) as (_, bob), system.working(app):

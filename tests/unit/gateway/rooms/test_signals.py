@@ -107,6 +107,7 @@ async def test_a_restricted_token_neither_sends_nor_gets_signals(system: System)
     assert got == []
 
 
+@pytest.mark.part("web")
 @in_system
 async def test_a_signal_is_dropped_for_a_slow_reader(system: System) -> None:
     with mock.patch.object(readers, "SubscribedEvent", side_effect=readers.SubscribedEvent) as subscribed:

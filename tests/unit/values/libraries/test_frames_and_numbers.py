@@ -184,6 +184,7 @@ def test_the_inputs_of_steps_differ_only_after_a_change_in_place(kind):
     assert inputs.difference(work, first)
 
 
+@pytest.mark.part("programs")
 def test_calls_and_clocks_take_numpys_numbers(system):
     wait = system.client.actor(Lab, "a").wait.options(timeout_s=np.float32(60))
     seq = wait.start(np.timedelta64(1, "m"), np.uint8(7)).seq

@@ -190,6 +190,7 @@ class Till:
         return cents
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_a_validator_is_applied_once_on_every_kind_of_call(system):
     till = system.client.actor(Till, "1")

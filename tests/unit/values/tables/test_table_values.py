@@ -172,6 +172,7 @@ def test_blocks_are_written_as_arrow_writes_their_columns(rows, has_others):
     assert_same(load(packed), frame)
 
 
+@pytest.mark.part("programs")
 def test_a_damaged_header_of_blocks_is_refused_or_read_within_bounds():
     (stream, layout), mark = split(dump(pd.DataFrame({"a": np.arange(9.0), "b": True, "c": "text", "d": 1.0})))
     refusals = 0
@@ -382,6 +383,7 @@ class Sales:
         self.total.index.name = "changed"
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_an_actor_with_frames_has_steps_collections_read_only_calls_and_a_table(system):
     sales = system.client.actor(Sales, "1")

@@ -156,6 +156,7 @@ def entries(system, name="log"):
     return app.state(system.client, f"Log/{name}").entries
 
 
+@pytest.mark.part("programs")
 @pytest.mark.guarantee("G12")
 @at_every_crash_point
 def test_an_awaited_call_counts_once_and_has_the_actor_as_its_sender(system):
@@ -164,6 +165,7 @@ def test_an_awaited_call_counts_once_and_has_the_actor_as_its_sender(system):
     assert gate["sender"] == "@shop/Caller/c"
 
 
+@pytest.mark.part("programs")
 @pytest.mark.guarantee("G12")
 @at_every_crash_point
 def test_an_awaited_call_never_overtakes_earlier_calls(system):

@@ -147,6 +147,7 @@ def charged_once(count):
 both_ways = pytest.mark.parametrize("method", ["place", "place_twice"])
 
 
+@pytest.mark.part("programs")
 @both_ways
 def test_a_failed_child_continues_and_one_that_succeeded_does_not_run(system, method):
     async def scenario(ctx):
@@ -171,6 +172,7 @@ def test_one_further_attempt_continues_all_children_of_a_gather_whenever_they_fa
     assert charged_once(4)
 
 
+@pytest.mark.part("programs")
 def test_each_of_several_calls_to_one_actor_continues_its_own_failure(system):
     amounts = [1, 2, 3]
 
@@ -191,6 +193,7 @@ def test_a_grandchild_continues_too(system):
     assert charged_once(2)
 
 
+@pytest.mark.part("programs")
 @pytest.mark.parametrize("name", ["collect", "collect_and_leave"])
 @pytest.mark.parametrize("is_child_first", [True, False])
 def test_a_child_runs_once_if_it_and_its_parent_are_both_resumed(system, is_child_first, name):
@@ -237,6 +240,7 @@ def test_a_child_continues_with_the_arguments_of_a_fixed_parent_once_they_are_ac
     assert charged_once(1)
 
 
+@pytest.mark.part("programs")
 def test_the_children_of_a_gather_to_one_actor_continue_with_a_further_argument_once_that_is_accepted(system):
     handle = fail(system, lambda ctx: asyncio.gather(collect(ctx, 1), collect(ctx, 2)), "a", method="place_twice")
     scenarios.append(lambda ctx: asyncio.gather(collect(ctx, 1, delay_s=1), collect(ctx, 2, delay_s=1)))
@@ -257,6 +261,7 @@ def test_a_release_that_has_changed_a_failing_childs_argument_can_be_rolled_back
     assert charged_once(1)
 
 
+@pytest.mark.part("programs")
 @pytest.mark.parametrize("failing", [[1], [2], [1, 3]], ids=str)
 def test_started_children_whose_arguments_have_changed_continue_by_their_order_once_that_is_accepted(system, failing):
     blob = b"a" * 16
@@ -274,6 +279,7 @@ def test_started_children_whose_arguments_have_changed_continue_by_their_order_o
     assert charged_once(3)
 
 
+@pytest.mark.part("programs")
 @pytest.mark.parametrize("is_paced", [False, True])
 def test_a_new_child_leaves_a_failed_one_to_its_own_task(system, is_paced):
     async def scenario(ctx):
@@ -291,6 +297,7 @@ def test_a_new_child_leaves_a_failed_one_to_its_own_task(system, is_paced):
     assert charged_once(5)
 
 
+@pytest.mark.part("programs")
 @pytest.mark.parametrize("has_begun", [True, False])
 def test_a_child_that_its_parents_failure_has_stopped_needs_a_choice_only_if_it_had_begun(system, has_begun):
     async def scenario(ctx):
@@ -334,6 +341,7 @@ def test_a_call_beside_a_failed_one_that_nothing_accounts_for_runs_only_after_a_
     assert (paid(system)[0], {*Counter(charges).values()}) == (7, {1})
 
 
+@pytest.mark.part("programs")
 def test_a_child_with_large_arguments_continues(system):
     async def scenario(ctx):
         return await payment(ctx).collect(0, blob=bytes(3 << 20))
@@ -342,6 +350,7 @@ def test_a_child_with_large_arguments_continues(system):
     assert charged_once(1)
 
 
+@pytest.mark.part("programs")
 @both_ways
 def test_a_started_child_gets_each_signal_once(system, method):
     async def scenario(ctx):
@@ -418,6 +427,7 @@ def resume_child_and_parent(system, handle):
     return handle.resume()
 
 
+@pytest.mark.part("programs")
 def test_a_parent_does_not_time_out_behind_its_resumed_child(system):
     async def scenario(ctx):
         return await payment(ctx).ship() or "waited"
@@ -427,6 +437,7 @@ def test_a_parent_does_not_time_out_behind_its_resumed_child(system):
     assert handle.result() == "waited"
 
 
+@pytest.mark.part("programs")
 def test_a_parents_signal_reaches_its_resumed_child(system):
     async def scenario(ctx):
         child = await payment(ctx).ship.start()

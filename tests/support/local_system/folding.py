@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import hashlib
 import json
 import os
 import subprocess
@@ -50,7 +51,8 @@ class Numbered(NamedTuple):
     def submit(self, number: int) -> wire.Submit:
         """Each sender has a stream in each session, whose numbers have gaps."""
         batch = wire.Batch(self.session, self.sender_id, "", 2 * self.n, 0, 0, 0, [self.body], [self.key])
-        return wire.Submit(number, batch, f"{self.sender_id} {self.session}", 2 * self.n - 2, [] if self.body else [0])
+        secret = hashlib.sha256(f"{self.sender_id} {self.session}".encode()).hexdigest()  # A room's name is too long for one.
+        return wire.Submit(number, batch, secret, 2 * self.n - 2, [] if self.body else [0])
 
 
 class Ledger:

@@ -223,10 +223,12 @@ def test_cursors_from_before_folding_lose_and_repeat_no_kept_message_and_report_
 
 
 @pytest.mark.long
-def test_an_export_continues_after_folding_and_applies_erasures_and_deletions(system: FoldingSystem) -> None:
+def test_an_export_continues_after_folding_and_applies_erasures_and_deletions(system: FoldingSystem, tmp_path_factory) -> None:
+    place = tmp_path_factory.mktemp("outside") / "export"
+
     def export() -> dict[tuple[str, int], bytes | None]:
-        command("export", "--to", system.root / "export", environment=system.environment)
-        rows = pyarrow.dataset.dataset(system.root / "export").to_table(columns=["session", "seq", "body"]).to_pylist()
+        command("export", "--to", place, environment=system.environment)
+        rows = pyarrow.dataset.dataset(place).to_table(columns=["session", "seq", "body"]).to_pylist()
         assert len({(row["session"], row["seq"]) for row in rows}) == len(rows)
         return {(row["session"], row["seq"]): row["body"] for row in rows if row["session"] != "filler"}
 
@@ -242,9 +244,9 @@ def test_an_export_continues_after_folding_and_applies_erasures_and_deletions(sy
     system.delete_indexes()
     trimmed = dict(ledger.heads, **{KEPT: 0})
     ledger.write(8)
-    expected |= {(name, seq): body_of(seq) for name, head in ledger.heads.items() for seq in range(trimmed[name] + 1, head + 1)}
+    expected |= {(one.session, seq): one.body for one, seq in ledger.seqs.items() if seq > trimmed[one.session]}
     assert export() == expected
-    assert command("verify", "--export", system.root / "export", environment=system.environment)["ok"]
+    assert command("verify", "--export", place, environment=system.environment)["ok"]
 
 
 @pytest.mark.long

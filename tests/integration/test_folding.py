@@ -39,7 +39,7 @@ import json, sys
 from trilogue.client import SyncClient
 from trilogue.cluster import App
 
-app = App("late")
+app = App("late", begin="first")
 
 @app.on("*")
 def note(event, ctx):

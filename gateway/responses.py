@@ -19,6 +19,8 @@ type Send = Callable[[MutableMapping[str, Any]], Awaitable[None]]
 type Header = tuple[bytes, bytes]
 JSON: Final = "application/json"
 NO_STORE: Final = b"cache-control", b"no-store"
+COMMENT: Final = b":\n\n"  # The keep-alive of an event stream.
+ONE_LINE: Final = bytes.maketrans(b"\r\n", b"  ")  # Makes JSON fit into an event. It has line breaks only as white space.
 NUMBER: Final = re.compile(rb"0|[1-9][0-9]{0,15}")
 QUERY_PARAMETERS_MAX: Final = 1_024
 BEARER: Final = b"www-authenticate", b"Bearer"
@@ -124,7 +126,11 @@ def problem(status: int, detail: str, *headers: Header, kind: ProblemType | None
 
 
 def json_response(value: Any, status: int = 200) -> HttpResponse:
-    return HttpResponse(status, [(b"content-type", JSON.encode()), NO_STORE], json_of(value))
+    return json_text_response(json_of(value), status)
+
+
+def json_text_response(text: bytes, status: int = 200) -> HttpResponse:
+    return HttpResponse(status, [(b"content-type", JSON.encode()), NO_STORE], text)
 
 
 _WINDOW_BITS: Final = {b"gzip": 31, b"x-gzip": 31, b"deflate": 15}

@@ -78,7 +78,6 @@ from trilogue.gateway.sessions import batches, listing, streams
 from trilogue.gateway.sessions.backwards import page_before
 from trilogue.gateway.sessions.checks import Check, Checker, check_callable
 from trilogue.gateway.sessions.following import PatternResponse, follow_query_of
-from trilogue.gateway.sessions.listing import find_page
 from trilogue.gateway.sessions.live import FollowedSession, Live, LiveReader
 from trilogue.gateway.sessions.streams import FIRST, NOW, StreamPage, StreamReadQuery
 from trilogue.gateway.sessions.writing import Writer
@@ -98,8 +97,8 @@ PREFLIGHT: Final = (
 CONSOLE_API: Final = "/console/api/"
 WITHOUT_PARAMETERS: Final = frozenset(("read", "retention", "me", "token/", "openapi.json"))
 """The other routes check their own queries."""
-LIST_HEADERS: Final = frozenset((b"content-encoding", b"prefer"))
-"""Headers that may be repeated. Their values are joined into one list."""
+LIST_HEADERS: Final = frozenset((b"content-encoding", b"prefer", b"message-headers"))
+"""Headers whose repeated values are joined into one list. A repeated Message-Headers then fails, instead of being dropped."""
 POSITION_S: Final = 5e-6
 """The estimated time to check one read position."""
 RENEWAL_RETRY_S: Final = 1.0
@@ -356,8 +355,6 @@ class Gateway:
         headers = dict(scope["headers"])
         for listed in headers.keys() & LIST_HEADERS:
             headers[listed] = b",".join(text for name, text in scope["headers"] if name == listed)
-        if b"message-headers" in headers:  # Join repeated headers, so that they fail validation instead of being dropped.
-            headers[b"message-headers"] = b",".join(text for name, text in scope["headers"] if name == b"message-headers")
         self._counts["requests"] += 1
         try:
             response = await self._dispatch(scope, headers, receive, send)
@@ -546,7 +543,7 @@ class Gateway:
         try:
             async with asyncio.timeout(limits.http_answer_ms / 1000):
                 charge = partial(self._charge, call, limits.records_sessions_max)
-                page = await find_page(self._parts.links, query, call.access, charge)
+                page = await listing.find_page(self._parts.links, query, call.access, charge)
         except TimeoutError:
             return problem(503, "the search has taken too long: give a prefix, or a pattern that starts with more text")
         self._charge(call, len(page))
@@ -678,7 +675,7 @@ class Gateway:
                     await reader.wait()
                     reader.write_news = None
                     if not followed.has_news(page):
-                        await send({"type": "http.response.body", "body": b":\n\n", "more_body": True})
+                        await send({"type": "http.response.body", "body": responses.COMMENT, "more_body": True})
                 if reader.is_over or page.is_end:
                     break
                 page = await self._page(call.request.name, followed.state, page.upto, query.limit, followed)
@@ -726,11 +723,10 @@ class Gateway:
         return None
 
     async def _presence(self, call: AdmittedRequest) -> None:
-        presence = self._hub.presence
         await self._hub.prepare_presence(call)
         with self._live_reader(call, self._limits.sse_ms / 1000) as reader:
             await self._begin_events(call)
-            await presence.serve(call, reader)
+            await self._hub.presence.serve(call, reader)
         await call.send({"type": "http.response.body", "body": b""})
 
     async def _begin_events(self, call: AdmittedRequest, own: Sequence[responses.Header] = streams.EVENTS_HEADERS) -> None:
@@ -738,11 +734,10 @@ class Gateway:
         await call.send({"type": "http.response.start", "status": 200, "headers": headers})
 
     async def _sync(self, call: AdmittedRequest) -> None:
-        hub = self._hub
-        await hub.prepare(call)
+        await self._hub.prepare(call)
         with self._live_reader(call, self._limits.sse_ms / 1000) as reader:
             await self._begin_events(call)
-            error = await hub.serve(call, reader)
+            error = await self._hub.serve(call, reader)
         refusal = error and (error.response if isinstance(error, responses.BadRequest) else _error_response(error))
         await call.send({"type": "http.response.body", "body": problem_event(refusal) if refusal else b""})
 

@@ -148,10 +148,8 @@ class Bench:
 
     def run(self, scenario: Scenario) -> MeasuredRun:
         """Measure and verify the scenario, between two measurements of the floor. Raises `Unavailable`."""
-        system, stages = (
-            scenario.system,
-            [[_Participant(scenario, stage, one) for one in stage.entrants] for stage in scenario.stages],
-        )
+        system = scenario.system
+        stages = [[_Participant(scenario, stage, one) for one in stage.entrants] for stage in scenario.stages]
         everyone = [*itertools.chain(*stages)]
         rounds = Rounds(scenario.rounds, sum(len(one.in_rounds) for one in everyone), self.progress)
         with scratch_directory(self.options) if system is None else nullcontext(system.scratch) as scratch:
@@ -190,21 +188,16 @@ class Bench:
         def announce(one: _Participant) -> None:
             self.progress.about = f"{one.entrant.name}: " if len(participants) > 1 else ""
 
+        def turns_at(name: str) -> dict[str, Callable[[], Any]]:
+            return {one.entrant.name: partial(one.attempt, one.turn, name) for one in participants if name in one.in_rounds}
+
         with ExitStack() as stack:
             for one in participants:
                 announce(one)
                 stack.enter_context(one.stack)
                 one.attempt(one.start)
-            turns = {
-                shape.name: {
-                    one.entrant.name: partial(one.attempt, one.turn, shape.name)
-                    for one in participants
-                    if shape.name in one.in_rounds
-                }
-                for shape in stage.workloads
-            }
             with stage.conditions:
-                results = rounds.run(turns)
+                results = rounds.run({shape.name: turns_at(shape.name) for shape in stage.workloads})
             for one in participants:
                 announce(one)
                 one.attempt(one.finish, {name: results[name][one.entrant.name] for name in one.in_rounds})

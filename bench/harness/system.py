@@ -170,9 +170,8 @@ def running_system(options: SystemOptions, progress: Progress) -> Iterator[Measu
         machines = None
         if options.ray_address is not None:
             progress.phase("joining the Ray cluster")
-            machines = stack.enter_context(
-                contextlib.closing(ClusterMachines(directory, options.machines, options.ray_address))
-            )
+            machines = ClusterMachines(directory, options.machines, options.ray_address)
+            stack.callback(machines.close)
             machines.prepare(options.timeout_s)
         is_spread = machines is not None and machines.are_several
         progress.phase("starting the system")
@@ -190,8 +189,7 @@ def running_system(options: SystemOptions, progress: Progress) -> Iterator[Measu
             # A system spreads over all machines that are not drained, so drain the others before its first start.
             record, _ = open_data(settings_of(**settings))
             write_record(data, record._replace(drained=machines.unused_hosts))
-        cluster = launch(**settings, timeout_s=options.timeout_s)
-        stack.enter_context(cluster)
+        cluster = stack.enter_context(launch(**settings, timeout_s=options.timeout_s))
         hosts = frozenset(machine_of(address) for address in cluster.addresses)
         if is_spread and options.machines not in (None, len(hosts)):
             raise Unavailable(

@@ -25,12 +25,14 @@ from trilogue.durable.handlers.actor_classes import read_only
 from trilogue.durable.handlers.context import Context
 from trilogue.durable.workers.worker_thread import WorkerThread
 
+type CallActor = Callable[[str], Awaitable[int]]
+
 
 class Counters(NamedTuple):
     """A connection to named counters. `add` increments one and returns its new value, and `value` only returns it."""
 
-    add: Callable[[str], Awaitable[int]]
-    value: Callable[[str], Awaitable[int]]
+    add: CallActor
+    value: CallActor
 
 
 type CounterEndpoint = Callable[[], AbstractAsyncContextManager[Counters]]
@@ -57,12 +59,7 @@ class CallShare(TimedShare):
     """A closed loop of calls. ``call(actor)`` is timed, and ``check(actor, result)`` follows it."""
 
     def __init__(
-        self,
-        job: CallerJob,
-        process: int,
-        processes: int,
-        call: Callable[[str], Awaitable[int]],
-        check: Callable[[str, int], None],
+        self, job: CallerJob, process: int, processes: int, call: CallActor, check: Callable[[str, int], None]
     ) -> None:
         super().__init__(job, process, processes)
         self._call, self._check = call, check
@@ -72,9 +69,8 @@ class CallShare(TimedShare):
         if not isinstance(shape, WorkflowShape):
             await asyncio.gather(*(self._loop(itertools.cycle(names)) for names in self._sessions_by_caller))
             return len(self._waits_ns)
-        await asyncio.gather(
-            *(self._loop(map(f"{name}-{{}}".format, itertools.count())) for [name] in self._sessions_by_caller)
-        )
+        new_actors = (map(f"{name}-{{}}".format, itertools.count()) for [name] in self._sessions_by_caller)
+        await asyncio.gather(*map(self._loop, new_actors))
         return len(self._waits_ns) * (1 if shape.unit == "calls" else shape.parts)
 
     async def _loop(self, actors: Iterable[str]) -> None:
@@ -103,9 +99,8 @@ async def call_counters(parent: Parent, *, connect: CounterEndpoint, process: in
                 tally = ExpectedCounts(tallies.setdefault(prefix, ExpectedCounts()).expected)
                 verdicts[job.prefix] = tally.verdict
                 call, added = (counters.value, 0) if job.shape.kind == "read-only" else (counters.add, 1)
-                parent.send(
-                    await CallShare(replace(job, prefix=prefix), process, processes, call, partial(tally.check, added)).run()
-                )
+                share = CallShare(replace(job, prefix=prefix), process, processes, call, partial(tally.check, added))
+                parent.send(await share.run())
         owners = {
             name: ExpectedCounts(one.expected, verdicts[prefix]) for prefix, one in tallies.items() for name in one.expected
         }

@@ -47,6 +47,10 @@ class Anomalies:
         elif found > expected + unsure:
             self.found("duplicated", f"{what}: {found} instead of {expected + unsure}", found - expected - unsure)
 
+    @property
+    def counts(self) -> dict[str, int]:
+        return {"lost": self.lost, "duplicated": self.duplicated, "reordered": self.reordered}
+
     def add(self, other: Anomalies) -> None:
         self.lost += other.lost
         self.duplicated += other.duplicated

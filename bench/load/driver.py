@@ -68,9 +68,8 @@ class DiskBudget:
             else:
                 beside = max(1, min(copies, sharing[places[name]]))
                 shared = f", divided among {beside} copies" if beside > 1 else ""
-                found.append(
-                    cls(free_bytes // (2 * beside), f"half of the {size(free_bytes)} that are free for {name}{shared}")
-                )
+                bound = f"half of the {size(free_bytes)} that are free for {name}{shared}"
+                found.append(cls(free_bytes // (2 * beside), bound))
             if keep_bytes:
                 left_bytes = max(0, keep_bytes - store["bytes"])
                 found.append(cls(left_bytes // 2, f"half of the {size(left_bytes)} that --keep-bytes leaves on {name}"))
@@ -159,10 +158,8 @@ class CallerJob:
         timing: dict[str, Any] = {"began_ns": min(self.start_ns, time.monotonic_ns())}
         before_s = time.process_time()
         yield timing
-        timing |= {
-            "seconds": (time.monotonic_ns() - timing["began_ns"]) / 1e9,
-            "cpu_s": {"client": time.process_time() - before_s},
-        }
+        timing["seconds"] = (time.monotonic_ns() - timing["began_ns"]) / 1e9
+        timing["cpu_s"] = {"client": time.process_time() - before_s}
 
 
 def _no_times() -> Ints:

@@ -65,12 +65,10 @@ def us_each(cpu_s: float | None, count: int, digits: int = 3) -> float | None:
 
 
 def _cpu_model() -> str:
-    try:
+    with contextlib.suppress(OSError):
         for line in Path("/proc/cpuinfo").read_text().splitlines():
             if line.startswith("model name"):
                 return line.partition(":")[2].strip()
-    except OSError:
-        pass
     return platform.processor() or platform.machine()
 
 
@@ -92,10 +90,8 @@ def commit() -> str:
     here = Path(__file__).resolve().parents[2]
     if (here / "pyproject.toml").is_file():
         command = ["git", "-C", str(here), "describe", "--always", "--dirty", "--tags"]
-        try:
+        with contextlib.suppress(OSError, subprocess.SubprocessError):
             return subprocess.run(command, capture_output=True, text=True, timeout=10, check=True).stdout.strip()
-        except OSError, subprocess.SubprocessError:
-            pass
     try:
         return f"trilogue {metadata.version('trilogue')}"
     except metadata.PackageNotFoundError:

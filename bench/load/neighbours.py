@@ -88,15 +88,12 @@ class LightUser:
 
     async def run(self, seconds: float) -> LightReport:
         start_s, sender = time.monotonic() + LIGHT_NOTICE_S, self._footprint.sender
-        await asyncio.gather(
-            *(
-                self._timed(
-                    operation, f"{sender}-{turn % LIGHT_SESSIONS}", start_s + (turn + k / len(OPERATIONS)) / LIGHT_PER_S
-                )
-                for turn in range(round(seconds * LIGHT_PER_S))
-                for k, operation in enumerate(OPERATIONS)
-            )
-        )
+        requests = [
+            self._timed(operation, f"{sender}-{turn % LIGHT_SESSIONS}", start_s + (turn + k / len(OPERATIONS)) / LIGHT_PER_S)
+            for turn in range(round(seconds * LIGHT_PER_S))
+            for k, operation in enumerate(OPERATIONS)
+        ]
+        await asyncio.gather(*requests)
         return LightReport(timings=self._timings, footprint=self._footprint)
 
     async def _timed(self, operation: str, name: str, due_s: float) -> None:

@@ -450,14 +450,12 @@ async def send_planned(parent: Parent, *, target: LoadTarget, plan: SendingPlan)
     with ExitStack() as stack:
         reader = None
         if plan.followed_prefix is not None:
-            reader = stack.enter_context(
-                BenchSubprocess(read_pattern, target, plan.workload, plan.followed_prefix, plan.timed_every)
-            )
+            reader = BenchSubprocess(read_pattern, target, plan.workload, plan.followed_prefix, plan.timed_every)
+            stack.enter_context(reader)
             parent.enter("starting the reader")
             await asyncio.to_thread(next, reader.reports(), None)
-        async with ClientLoad(
-            parent, target, plan.workload, outbox=plan.outbox, timed_every=plan.timed_every, bulk=plan.bulk
-        ) as load:
+        load = ClientLoad(parent, target, plan.workload, outbox=plan.outbox, timed_every=plan.timed_every, bulk=plan.bulk)
+        async with load:
             parent.enter("warming up", plan.warm_up)
             await _send(load, plan, _offsets_ns(plan, plan.warm_up), plan.warm_up)
             offsets_ns = _offsets_ns(plan, plan.messages)

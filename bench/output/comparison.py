@@ -85,10 +85,8 @@ class Comparison:
 
     def _table_by_system(self, shape: Shape) -> RenderableType:
         is_failover = shape.kind == "failover"
-        headings = (
-            ["stall ms"] if is_failover else ["per s", "trilogue\n÷ this", "p50\nms", "p99\nms", "client\nµs", "servers\nµs"]
-        )
-        table = table_of("", *headings, "lost/dup\n/reord")
+        headings = "per s", "trilogue\n÷ this", "p50\nms", "p99\nms", "client\nµs", "servers\nµs"
+        table = table_of("", *(["stall ms"] if is_failover else headings), "lost/dup\n/reord")
         table.title, table.title_justify, table.title_style = shape.title, "left", "bold"
         for system in self._systems:
             if (one := system.measured.get(shape.name)) is not None:
@@ -99,17 +97,12 @@ class Comparison:
 
     def _panel(self, shape: Shape) -> plots.Panel:
         is_failover = shape.kind == "failover"
-        unit = (
-            "one stall in ms, lower is better"
-            if is_failover
-            else "per second" + ", and trilogue ÷ this" * (len(self._systems) > 1)
-        )
+        rate = "per second" + ", and trilogue ÷ this" * (len(self._systems) > 1)
+        title = f"{textwrap.fill(shape.title, TITLE_CHARACTERS)}\n{'one stall in ms, lower is better' if is_failover else rate}"
         found = {one.label: one.measured.get(shape.name) for one in self._systems}
         values = {label: (one.stall_ms if is_failover else one.per_s) if one else None for label, one in found.items()}
         ratios = [self._ratio_text(one, shape) for one in self._systems]
-        return plots.ranking(
-            f"{textwrap.fill(shape.title, TITLE_CHARACTERS)}\n{unit}", values, [one.colour for one in self._systems], ratios
-        )
+        return plots.ranking(title, values, [one.colour for one in self._systems], ratios)
 
 
 def _server_us(one: Measurement) -> float | None:

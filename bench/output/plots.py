@@ -106,7 +106,7 @@ def _legend(axes: Axes) -> None:
 # ------------------------------------------------------------------ latencies
 
 
-def percentiles(waits_ns: Mapping[str, Ints], title: str = "Latency by percentile") -> Panel:
+def percentiles(waits_ns: Mapping[str, Ints]) -> Panel:
     """Plot latencies by percentile, with 90, 99, 99.9 … equally spaced on the axis. The hardware baseline is grey."""
     colours = iter((BLUE, AMBER, GREEN))
     curves = [
@@ -118,7 +118,7 @@ def percentiles(waits_ns: Mapping[str, Ints], title: str = "Latency by percentil
     def draw(axes: Axes) -> None:
         for name, shares, milliseconds, colour in curves:
             axes.plot(shares, milliseconds, color=colour, linewidth=2, label=name)
-        axes.set(xscale="log", yscale="log", title=title, xlabel="percentile", ylabel="milliseconds")
+        axes.set(xscale="log", yscale="log", title="Latency by percentile", xlabel="percentile", ylabel="milliseconds")
         longest = max((shares[-1] for _, shares, _, _ in curves), default=1.0)
         ticks = {100 / (100 - at): label for at, label in NINES.items() if 100 / (100 - at) <= longest}
         axes.xaxis.set_major_locator(FixedLocator(list(ticks)))

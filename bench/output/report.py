@@ -207,8 +207,8 @@ def _single_run_table(outcome: BenchOutcome) -> Table:
     for row in outcome.rows:
         table.add_row(*row)
     result = outcome.result
-    latency = outcome.result.latency_ms
-    cpu = outcome.result.cpu_us_per_message
+    latency = result.latency_ms
+    cpu = result.cpu_us_per_message
     seconds = f"{result.seconds:.2f} s" if result.seconds >= 1 else f"{result.seconds * 1000:.3g} ms"
     table.add_row("rate", f"{result.messages_per_s:,.0f} messages/s", f"{result.messages:,} in {seconds}, {outcome.span}")
     if latency.max and not outcome.has_own_latency:
@@ -392,19 +392,16 @@ class Measurement(Report):
         return {role: us_each(used, self.messages, 2) for role, used in self.cpu_s.items()}
 
     def as_json(self) -> dict[str, Any]:
-        shape, verdict = self.shape, self.verdict
         return {
-            "workload": shape.name,
-            "callers": shape.callers,
-            "sessions": shape.sessions,
+            "workload": self.shape.name,
+            "callers": self.shape.callers,
+            "sessions": self.shape.sessions,
             "operations": self.messages,
             "seconds": round(self.seconds, 4),
             "operations_per_s": round(self.per_s, 1),
             "latency_ms": self.latency_ms,
             "cpu_us_per_operation": self.cpu_us,
-            "lost": verdict.lost,
-            "duplicated": verdict.duplicated,
-            "reordered": verdict.reordered,
+            **self.verdict.counts,
             **({"operations_per_s_by_round": [round(rate, 1) for rate in self.rates]} if self.turns else {}),
         }
 

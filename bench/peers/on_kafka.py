@@ -263,9 +263,7 @@ def _leaders(admin: Any, *, syncs: bool) -> list[int]:
 
 
 @contextmanager
-def _deploy(
-    directory: Path, configuration: str, progress: Progress, timeout_s: float = limits.START_TIMEOUT_S
-) -> Iterator[PeerDeployment]:
+def _deploy(directory: Path, configuration: str, progress: Progress, timeout_s: float) -> Iterator[PeerDeployment]:
     from confluent_kafka.admin import AdminClient
 
     jar = _main_jar()

@@ -155,9 +155,7 @@ def _configuration(k: int, ports: Sequence[int], routes: Sequence[int], director
 
 
 @contextmanager
-def _deploy(
-    directory: Path, configuration: str, progress: Progress, timeout_s: float = limits.START_TIMEOUT_S
-) -> Iterator[PeerDeployment]:
+def _deploy(directory: Path, configuration: str, progress: Progress, timeout_s: float) -> Iterator[PeerDeployment]:
     binary, free = find_server("nats-server"), free_ports(2 * limits.COPIES)
     assert binary is not None
     ports, routes = free[: limits.COPIES], free[limits.COPIES :]

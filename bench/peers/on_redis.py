@@ -111,9 +111,7 @@ def replicated_servers(
 
 
 @contextmanager
-def _deploy(
-    directory: Path, configuration: str, progress: Progress, timeout_s: float = limits.START_TIMEOUT_S
-) -> Iterator[PeerDeployment]:
+def _deploy(directory: Path, configuration: str, progress: Progress, timeout_s: float) -> Iterator[PeerDeployment]:
     binary = _binary()
     assert binary is not None
     with replicated_servers(binary, directory, SETTINGS[configuration], REPLICAS, timeout_s) as (port, pids, version):

@@ -50,9 +50,7 @@ class Peer:
 
 
 @contextmanager
-def _deploy(
-    directory: Path, configuration: str, progress: Progress, timeout_s: float = limits.START_TIMEOUT_S
-) -> Iterator[PeerDeployment]:
+def _deploy(directory: Path, configuration: str, progress: Progress, timeout_s: float) -> Iterator[PeerDeployment]:
     with running_system(SystemOptions(data=directory, partitions=PARTITIONS, timeout_s=timeout_s), progress) as system:
 
         def leader() -> list[int]:

@@ -29,13 +29,8 @@ _libc = ctypes.CDLL(None)
 
 def find_server(name: str = "redis-server") -> Path | None:
     """Find the binary `name`. Try its environment variable (such as REDIS_SERVER), this Python's prefix, and PATH."""
-    configured = os.environ.get(name.upper().replace("-", "_"))
-    if configured:
-        return Path(configured)
     beside = Path(sys.prefix) / "bin" / name
-    if beside.exists():
-        return beside
-    found = shutil.which(name)
+    found = os.environ.get(name.upper().replace("-", "_")) or (beside if beside.exists() else shutil.which(name))
     return Path(found) if found else None
 
 

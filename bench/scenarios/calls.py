@@ -136,9 +136,9 @@ class _Plan:
         return [Entrant(clients, name=RAY_TASKS, skips=others, warm_up=(warm_up, self.warm_up_s))]
 
     def _on_restate(self, loads: Sequence[ClientWork], warm_up: tuple[Shape, float]) -> list[Entrant]:
-        return (
-            [] if self.restate is None else [Entrant(self.bench.clients(loads, self.restate()), name=RESTATE, warm_up=warm_up)]
-        )
+        if self.restate is None:
+            return []
+        return [Entrant(self.bench.clients(loads, self.restate()), name=RESTATE, warm_up=warm_up)]
 
 
 def _outcome(run: MeasuredRun, counters: Sequence[Shape], workflows: Sequence[Shape], restate_version: str) -> BenchOutcome:

@@ -36,9 +36,8 @@ def chat(bench: Bench, *, workloads: Collection[str], seconds: int, processes: i
         place, budget = system.clients(), system.target.budget
         processes = processes or min(place.machines, limits.CALLER_PROCESSES_MAX)
         share = budget and budget.share(processes, sum(shape.sessions for shape in shapes))
-        loads = shares_of(
-            callers.serve, processes, endpoint=callers.trilogue_endpoint(replace(system.target, budget=share)), seed=bench.seed
-        )
+        endpoint = callers.trilogue_endpoint(replace(system.target, budget=share))
+        loads = shares_of(callers.serve, processes, endpoint=endpoint, seed=bench.seed)
         entrant = Entrant(bench.clients(loads, place, system.prefix), warm_up=(callers.WARM_UP, seconds / 3))
         settings = {"seconds_each": seconds, "processes": processes, "body_bytes": limits.BODY_BYTES, "seed": bench.seed}
         run = bench.run(Scenario([Stage(shapes, [entrant])], settings, system, seconds=seconds))
@@ -46,9 +45,8 @@ def chat(bench: Bench, *, workloads: Collection[str], seconds: int, processes: i
     result = run.result("chat", workloads=[one.as_json() for one in measured.values()])
     first = measured.get(callers.CALLERS.name, measured[shapes[0].name])
     ours = ComparedSystem(entrant.name, RELEASE, f"all copies ({system.target.copies}) are synced", measured)
-    return run.outcome(
-        result, f"{first.per_s:,.0f}/s ({first.shape.title})", **Comparison(shapes, [ours], "an ack").presentation()
-    )
+    summary = f"{first.per_s:,.0f}/s ({first.shape.title})"
+    return run.outcome(result, summary, **Comparison(shapes, [ours], "an ack").presentation())
 
 
 # ------------------------------------------------------------------ the neighbours
@@ -101,9 +99,7 @@ class Beside:
             "heavy_per_s": None if self.heavy_per_s is None else round(self.heavy_per_s, 1),
             "seconds": self.seconds,
             "timed_out": sum(one.has_timed_out for timings in self.timings.values() for one in timings),
-            "lost": self.verdict.lost,
-            "duplicated": self.verdict.duplicated,
-            "reordered": self.verdict.reordered,
+            **self.verdict.counts,
         }
 
 

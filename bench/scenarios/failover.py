@@ -236,9 +236,8 @@ class Faults:
                         os.kill(fault.victim.pid, signal.SIGCONT)
             since_ns = time.monotonic_ns()
             what = f"{'the pause' if self._pause else 'kill -9'} of {fault.victim.name}"
-            self._retry(
-                worker, partial(self._check_recovery, status, what, fault.after_ns, 0 if self._pause else fault.victim.pid)
-            )
+            killed_pid = 0 if self._pause else fault.victim.pid
+            self._retry(worker, partial(self._check_recovery, status, what, fault.after_ns, killed_pid))
             self.injected.append(fault._replace(recovery_s=(time.monotonic_ns() - since_ns) / 1e9))
         worker.send(True)
 
@@ -263,9 +262,8 @@ class Faults:
 
     def _signal(self, index: int) -> Injection:
         """Signal the next actor. This may fail at first, because the status can be stale after the last fault."""
-        return signal_victim(
-            choose(self._system.status(), self._kind, index), signal.SIGSTOP if self._pause else signal.SIGKILL
-        )
+        victim = choose(self._system.status(), self._kind, index)
+        return signal_victim(victim, signal.SIGSTOP if self._pause else signal.SIGKILL)
 
     def _check_recovery(self, before: SystemStatus, what: str, since_ns: int, killed_pid: int = 0) -> None:
         try:

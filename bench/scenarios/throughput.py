@@ -42,20 +42,16 @@ def throughput(
         budget, plans = system.target.budget, list[SendingPlan]()
         assert budget is not None
         budget = budget if processes == 1 else budget.share(processes, 0)
-        for k, (own_sessions, own_messages) in enumerate(
-            zip(shares(sessions, processes), shares(messages or 0, processes), strict=True)
-        ):
+        parts = zip(shares(sessions, processes), shares(messages or 0, processes), strict=True)
+        for k, (own_sessions, own_messages) in enumerate(parts):
             per_s = rate * own_messages / messages if rate and messages else None
             warm_up, count = _extent(budget, own_messages, body_bytes, own_sessions)
             seconds_max = count / per_s + limits.OVERTIME_S if per_s else seconds or math.inf
             prefix = system.prefix + f"client-{k}/" * (processes > 1)
             period = min(warm_up + count, max(limits.ORDER_MESSAGES, 4 * own_sessions))
             workload = at_random(period, own_sessions, body_bytes, bench.seed + k, prefix, skew)
-            plans.append(
-                SendingPlan(
-                    workload, warm_up, count, seconds_max, per_s, bench.seed + k, prefix if follow else None, file, bulk
-                )
-            )
+            followed = prefix if follow else None
+            plans.append(SendingPlan(workload, warm_up, count, seconds_max, per_s, bench.seed + k, followed, file, bulk))
         settings = {
             "call": CLIENT_CALLS["bulk" if bulk else "pipelined"],
             "offered_messages_per_s": rate or "all",

@@ -52,9 +52,8 @@ def export(
         if last or session is not None or partition is not None:
             raise UsageError("--abandon exports nothing: pass it without --last, --session and --partition")
         done = run(exporting.abandon_move(locate(address, data), to))
-        end_with(
-            done, json, "the system is open again: start its workers" if done["was_closed"] else "the system was not closed"
-        )
+        summary = "the system is open again: start its workers" if done["was_closed"] else "the system was not closed"
+        end_with(done, json, summary)
     chosen = selection.ExportSelection(session or [], partition)
     state = f"the files in {shown_url(to)} are intact: repeat the command to add the rest"
     with long_work("exporting", state) as bars:

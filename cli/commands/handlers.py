@@ -153,9 +153,8 @@ def _order(
 ) -> dict[str, bool]:
     if bool(sessions) == everything or (everything and what == "pause"):
         raise UsageError("name the sessions" + ("" if what == "pause" else ", or pass --all"))
-    with reporting_interruption(
-        "changing the sessions", "see `trilogue handlers status`, and repeat the command for any session that is behind"
-    ):
+    state = "see `trilogue handlers status`, and repeat the command for any session that is behind"
+    with reporting_interruption("changing the sessions", state):
         return run(handler_groups.order(locate(address, data), group, sessions, what))
 
 
@@ -221,19 +220,8 @@ def retry(
         end_with({"group": group, "changed": changed, "refused": refused}, json, lines, not refused)
     included = Included(include_closed, include_refusals or error_type is not None)
     done = command.resume_selected(sessions, selection, included) if seq is None else command.resume_one(sessions[0], seq)
-    end_with(
-        {
-            "group": group,
-            "kinds": done.kinds,
-            "made_by_actors": done.made_by_actors,
-            "resumed": done.resumed,
-            "refused": done.refused,
-            "left_out": done.left_out,
-        },
-        json,
-        failed_calls.resumed_in_words(done.resumed, done.refused, done.left_out),
-        not done.refused,
-    )
+    lines = failed_calls.resumed_in_words(done.resumed, done.refused, done.left_out)
+    end_with({"group": group, **done._asdict()}, json, lines, not done.refused)
 
 
 @app.command(help=ORDERS["skip"][0])

@@ -14,7 +14,7 @@ from trilogue.actors.protocol.limits import WORKERS_MAX
 from trilogue.cli.commands.options import Address, Commands, Data, Json, flag, named_path, option, seconds_option
 from trilogue.cli.commands.output import end_with, print_lines, step_progress
 from trilogue.client.paths import absolute_data_path
-from trilogue.cluster.config.settings import Settings, option_text, settings_of
+from trilogue.cluster.config.settings import Settings, option_text, settings_among
 from trilogue.cluster.file_owners import refuse_root
 from trilogue.cluster.files import data_run_file, read_record
 from trilogue.cluster.running.locate import LocatedSystem, locate
@@ -192,27 +192,8 @@ def up(
     options = gateway_launcher.parse_up_http_options(
         http, http_key, http_origin, http_audience, http_issuer, http_leeway, http_certificate, http_certificate_key
     )
-    settings = settings_of(
-        partitions=partitions,
-        copies=copies,
-        stores=store or stores,
-        spare_sessions=spare_sessions,
-        min_copies=min_copies,
-        keep_for=keep_for,
-        keep_bytes=keep_bytes,
-        data=data if data is not None or name else project_records.default_data_of_up(),
-        listen=listen,
-        allow_tmpfs=allow_tmpfs,
-        name=name,
-        on=on,
-        cpus=cpus,
-        memory=memory,
-        tls=tls,
-        mutual=mutual,
-        data_moved=data_moved,
-        keep=keep or None,
-        expire_restored=expire_restored,
-    )
+    data = data if data is not None or name else project_records.default_data_of_up()
+    settings = settings_among(locals(), stores=store or stores, keep=keep or None)
     result, changes = _start(settings, ray_address, apps, bool(http), options, timeout, move=move)
     links = gateway_launcher.sign_in_lines(result.http, options, result.run.token()) if options and not json else []
     end_with(result.report | changes.report, json, lambda _: _print_started(result, changes, links))

@@ -25,6 +25,8 @@ from trilogue.cluster.terminal import duration, json_text, reporting_interruptio
 
 app = Commands()
 
+_GATEWAY_COUNTS = "readers", "sessions", "requests", "delayed", "refused", "failed"
+
 
 @app.command(
     help="Show whether the system and its apps are healthy, and list any problems. "
@@ -46,9 +48,8 @@ def status(
     found["problems"] = [one.as_json() for one in problems]
     if why := weakness(found) if strict else "":
         write_lines(f"trilogue: no machine should be switched off now: {why}", stderr=True)
-    end_with(
-        found, json, lambda _: _print_status(found, problems, details or bool(why)), passes("status", problems) and not why
-    )
+    ok = passes("status", problems) and not why
+    end_with(found, json, lambda _: _print_status(found, problems, details or bool(why)), ok)
 
 
 def _print_status(found: SystemStatus, problems: Sequence[HealthProblem], details: bool) -> None:
@@ -90,29 +91,14 @@ def _print_details(found: SystemStatus) -> None:
         ("margins", f"stores that can be lost {margins_in_words(found['may_lose'])}"),
     )
     print_lines("")
-    headers = (
-        "partition",
-        "state",
-        "served by",
-        "since (UTC)",
-        "epoch",
-        "failovers",
-        "copies",
-        "stores",
-        "spare stores",
-        "hot sessions",
-        "frames",
-        "address",
-    )
-    print_table(headers, map(_partition_row, found["partitions"]))
+    writer = "partition", "state", "served by", "since (UTC)", "epoch", "failovers"
+    log = "copies", "stores", "spare stores", "hot sessions", "frames"
+    print_table((*writer, *log, "address"), map(_partition_row, found["partitions"]))
     print_lines("")
     print_table(("store", "state", "on disk", "free", "partitions", "index", "where"), map(_store_row, found["stores"]))
     if gateways := found.get("gateways"):
         print_lines("")
-        print_table(
-            ("gateway", "state", "readers", "sessions", "requests", "delayed", "refused", "failed", "url"),
-            map(_gateway_row, gateways),
-        )
+        print_table(("gateway", "state", *_GATEWAY_COUNTS, "url"), map(_gateway_row, gateways))
     print_lines("", f"spare SessionActors: {', '.join(found['spare_sessions']) or 'none'}")
 
 
@@ -131,8 +117,7 @@ def _retention_lines(retention: RetentionStatus) -> list[str]:
 
 
 def _gateway_row(one: GatewayStatus) -> tuple[bool, Sequence[object]]:
-    counts = one["readers"], one["sessions"], one["requests"], one["delayed"], one["refused"], one["failed"]
-    return one["state"] == "open", (one["name"], one["state"], *counts, one["url"])
+    return one["state"] == "open", (one["name"], one["state"], *map(one.get, _GATEWAY_COUNTS), one["url"])
 
 
 def _partition_row(one: PartitionSummary) -> tuple[bool, Sequence[object]]:
@@ -140,20 +125,9 @@ def _partition_row(one: PartitionSummary) -> tuple[bool, Sequence[object]]:
     stores, spares = (" ".join(name.removeprefix("store-") for name in names) for names in (one["stores"], one["spares"]))
     # Show the number of committed frames. If retention has trimmed some, also show the first frame that still has messages.
     frames = f"{one['committed']}, from {one['floor'] + 1}" if one["floor"] else one["committed"]
-    return one["state"] == "open", (
-        one["partition"],
-        one["state"],
-        one["actor"],
-        since,
-        one["epoch"],
-        one["failovers"],
-        one["copies"],
-        stores,
-        spares,
-        one["hot_sessions"],
-        frames,
-        one["address"],
-    )
+    writer = one["partition"], one["state"], one["actor"], since, one["epoch"], one["failovers"]
+    log = one["copies"], stores, spares, one["hot_sessions"], frames
+    return one["state"] == "open", (*writer, *log, one["address"])
 
 
 def _store_row(one: StoreSummary) -> tuple[bool, Sequence[object]]:

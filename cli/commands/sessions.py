@@ -137,19 +137,16 @@ def tail(
     if (pattern or cursor is not None) and (pattern is False or after is not None):
         raise UsageError("--pattern and --cursor are for many sessions, and --literal and --after for one: choose one kind")
 
-    def print_message(message: Message, prefix: str = "", **more: object) -> None:
-        if json:
-            print_json(message, **more)
-        else:
-            print_line(message, prefix)
-
     def print_page(page: list[Message]) -> None:
         for message in page:
-            print_message(message)
+            (print_json if json else print_line)(message)
         sys.stdout.flush()
 
     def print_match(message: Message, cursor: str | None) -> None:
-        print_message(message, f"{message.session}  ", cursor=cursor)
+        if json:
+            print_json(message, cursor=cursor)
+        else:
+            print_line(message, f"{message.session}  ")
         sys.stdout.flush()
 
     def print_empty() -> None:

@@ -254,7 +254,5 @@ async def _report(session: str, waiting: Awaitable[bytes]) -> dict[str, Any]:
         return {"session": session, "seq": error.seq, "timeout": str(error)}
     if (failure := failure_in(outcome)) is None:
         return {"session": session, "result": json.loads(result_json(outcome))}
-    return {
-        "session": session,
-        "error": {"type": failure.type_name, "message": failure.message, "traceback": failure.traceback},
-    }
+    shown = {"type": failure.type_name, "message": failure.message, "traceback": failure.traceback}
+    return {"session": session, "error": shown}

@@ -86,7 +86,6 @@ def is_installed() -> bool:
 
 
 def check_installed() -> None:
-    """Raise `UsageError` unless the extra `http` is installed."""
     if not is_installed():
         raise UsageError(f"the gateway needs more packages: {extras.install_advice('http')}")
 

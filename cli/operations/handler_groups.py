@@ -5,7 +5,7 @@ Naming a group that does not exist raises `UsageError`.
 
 import contextlib
 import os
-from collections.abc import Mapping, Sequence
+from collections.abc import AsyncIterator, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from importlib.machinery import PathFinder
@@ -69,6 +69,13 @@ async def groups_named(client: Client, only: str | None) -> list[str]:
     return groups if only is None else [only]
 
 
+@contextlib.asynccontextmanager
+async def _client_for(system: LocatedSystem, group: str) -> AsyncIterator[Client]:
+    async with client_of(system) as client:
+        await groups_named(client, group)
+        yield client
+
+
 async def status(system: LocatedSystem, group: str | None) -> list[group_status.GroupStatus]:
     async with client_of(system) as client:
         return [await status_with_failures(client, name) for name in await groups_named(client, group)]
@@ -80,8 +87,7 @@ async def order(system: LocatedSystem, group: str, sessions: Sequence[str], what
     If no sessions are given, "resume" applies to all paused sessions, and other commands to all sessions parked by failures.
     "retry" then applies to the sessions with failing steps too.
     """
-    async with client_of(system) as client:
-        await groups_named(client, group)
+    async with _client_for(system, group) as client:
         if not sessions:
             found = await group_status.status(client, group)
             eligible = [one for one in found["parked"] if one["paused"] == (what == "resume")]
@@ -97,8 +103,7 @@ async def order(system: LocatedSystem, group: str, sessions: Sequence[str], what
 
 
 async def stop_calls(system: LocatedSystem, group: str, sessions: Sequence[str]) -> dict[str, bool]:
-    async with client_of(system) as client:
-        await groups_named(client, group)
+    async with _client_for(system, group) as client:
         return {session: await operator_commands.stop_call(client, group, session) for session in dict.fromkeys(sessions)}
 
 
@@ -131,8 +136,7 @@ async def problems_seen_by_actors(system: LocatedSystem) -> list[HealthProblem]:
 
 async def remove(system: LocatedSystem, group: str) -> int:
     """Delete the states and timers of a stopped group, and return the number of its sessions."""
-    async with client_of(system) as client:
-        await groups_named(client, group)
+    async with _client_for(system, group) as client:
         return await operator_commands.remove(client, group)
 
 
@@ -149,8 +153,7 @@ async def rebuild(system: LocatedSystem, group: Group, targets: Sequence[str]) -
     """
     classes = {one.pattern.removesuffix("/*"): one.pattern for one in group.handlers if listing.id_prefix_of(one)}
     selections = [listing.select(group, classes.get(target, target)) for target in dict.fromkeys(targets or group.patterns)]
-    async with client_of(system) as client:
-        await groups_named(client, group.name)
+    async with _client_for(system, group.name) as client:
         return await rebuilding.rebuild(client, selections, needs_states=bool(targets))
 
 
@@ -188,9 +191,8 @@ async def select_one(system: LocatedSystem, group: str, session: str, seq: int) 
             raise NoResult(
                 f"{session!r} keeps no failed call {seq}: `trilogue calls --status failed` lists those that are kept"
             )
-        return OpenFailedCall(group, session, note, await Parents(parts_of(client)).is_closed(actor, note)), actor.next_seq(
-            note
-        )
+        is_closed = await Parents(parts_of(client)).is_closed(actor, note)
+        return OpenFailedCall(group, session, note, is_closed), actor.next_seq(note)
 
 
 class ResumeReport(NamedTuple):
@@ -226,8 +228,7 @@ async def discard(system: LocatedSystem, group: str, failures: Sequence[OpenFail
 
 
 async def parked_sessions(system: LocatedSystem, group: str) -> list[group_status.ParkedSession]:
-    async with client_of(system) as client:
-        await groups_named(client, group)
+    async with _client_for(system, group) as client:
         found = await group_status.status(client, group)
     return [one for one in found["parked"] if one["status"] == CallStatus.PARKED]
 
@@ -246,8 +247,7 @@ async def retry_parked(
     Return {session: whether it changed}, and apart from that the calls that cannot take the choice.
     """
     changed, refused = {}, []
-    async with client_of(system) as client:
-        await groups_named(client, group)
+    async with _client_for(system, group) as client:
         for session, seq in seqs.items():
             try:
                 is_same = choice is None or await operator_commands.outlast_attempt(client, group, session)

@@ -154,24 +154,16 @@ async def tail(
     since: Since | None = None,
     on_empty: Callable[[], None] = lambda: None,
 ) -> None:
-    """Pass up to `limit` messages to `on_page`.
+    """Pass up to `limit` messages to `on_page`: those after the seq `after` and from the time `since` on, or else the newest.
 
-    Skip the messages up to seq `after`, and those stored before the time `since`. If neither is given, pass the newest
-    messages.
-
-    With `follow`, wait for new messages too. If some of the newest messages, or of those since the time, are gone, call
-    `on_trimmed` with the first remaining seq.
-
-    An `after` of 0 means the session's start, which follows its deleted messages. `on_empty` is called if the
-    newest messages are wanted once, and the session has never had any.
+    An `after` of 0 means the session's start, which follows its deleted messages. If some of the newest messages, or of those
+    since the time, are gone, `on_trimmed` gets the first remaining seq. `on_empty` is called if the session has never had any.
     """
     ids.check_session(session)
     if after == 0 or (after is None and since is not None):
         after = START
-    if after is None and limit is not None and limit > FixedLimits.returned_items_max:
-        raise UsageError(
-            f"--limit {limit}: must be at most {FixedLimits.returned_items_max:,} messages, unless you pass --after"
-        )
+    if after is None:
+        _check_newest(limit, "--after")
     if after is not None and not 0 <= after <= SEQ_MAX:
         raise UsageError(f"--after {after}: must be a seq, or 0 for the beginning")
     left = sys.maxsize if limit is None else limit
@@ -209,6 +201,11 @@ async def tail(
                         return
 
 
+def _check_newest(limit: int | None, instead: str) -> None:
+    if limit is not None and limit > (most := FixedLimits.returned_items_max):
+        raise UsageError(f"--limit {limit}: must be at most {most:,} messages, unless you pass {instead}")
+
+
 async def is_pattern(system: LocatedSystem, text: str) -> bool:
     """Return whether `text` is a pattern: it has wildcards, and no session with that exact name has ever had a message."""
     if not selection.has_wildcards(text):
@@ -238,18 +235,15 @@ class PatternTail:
             patterns += check_patterns(glob.escape(pattern))
         since_us, is_age = (0, False) if since is None else check_since(since)
         since_us = time.time_ns() // 1000 - since_us if is_age else since_us
-        if cursor is None and since is None and limit is not None and limit > FixedLimits.returned_items_max:
-            raise UsageError(
-                f"--limit {limit}: must be at most {FixedLimits.returned_items_max:,} messages, unless you pass --cursor"
-            )
+        if cursor is None and since is None:
+            _check_newest(limit, "--cursor")
         left = sys.maxsize if limit is None else limit
         async with client_of(system) as client:
+            parts = parts_of(client)
             if cursor is None and since is not None:
-                cursor = await pattern_search.cursor_before(parts_of(client).links, parts_of(client).bulk, patterns, since_us)
+                cursor = await pattern_search.cursor_before(parts.links, parts.bulk, patterns, since_us)
             elif cursor is None:
-                newest, cursor = await pattern_search.newest_matches(
-                    parts_of(client).links, parts_of(client).bulk, patterns, limit or LAST_DEFAULT
-                )
+                newest, cursor = await pattern_search.newest_matches(parts.links, parts.bulk, patterns, limit or LAST_DEFAULT)
                 for message in newest:
                     self._on_message(message, None)
                 self.cursor, left = cursor, left - len(newest) if follow else 0
@@ -283,7 +277,6 @@ async def trim(system: LocatedSystem, session: str, before: int) -> int:
 
 
 async def erase(system: LocatedSystem, session: str, seq: int) -> None:
-    """Erase one message. Raises the errors of `Client.erase`."""
     async with client_of(system) as client:
         await client.erase(session, seq, sender=default_sender(system))
 
@@ -310,7 +303,6 @@ def _unknown_session(session: str) -> UsageError:
 
 
 def default_sender(system: LocatedSystem) -> str:
-    """Return the sender name that a command uses: the name in the token if it has one, or else the user's name."""
     if system.trust.rights is not None:
         return system.trust.rights.name
     try:

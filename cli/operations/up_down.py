@@ -161,9 +161,8 @@ def _join(settings: Settings, ray_address: str | None, progress: Progress) -> fi
 
     run_file = running.run_file
     if not run_file.ray.temp_dir:
-        run_file = replace(
-            run_file, ray=files.RayRun(ray_address if ray_address != head.AUTO else str(ray.get_runtime_context().gcs_address))
-        )
+        address = ray_address if ray_address != head.AUTO else str(ray.get_runtime_context().gcs_address)
+        run_file = replace(run_file, ray=files.RayRun(address))
     note(run_file)
     return run_file
 

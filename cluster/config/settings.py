@@ -158,6 +158,11 @@ def settings_of(
     return settings
 
 
+def settings_among(parameters: Mapping[str, Any], **instead: Any) -> Settings:
+    """Call `settings_of` for `launch` or `trilogue up`, which have all its parameters under the same names, and others too."""
+    return settings_of(**{name: parameters[name] for name in settings_of.__kwdefaults__ or ()} | instead)
+
+
 def _checked_flag(name: str, value: object) -> bool:
     if not isinstance(value, bool):
         raise InvalidSettings(f"{name}={value!r}: pass True or False")

@@ -212,18 +212,13 @@ def start_private() -> RayRun:
     temp_dir = short_temp_dir()
     if needs_token := enable_token():
         _provide_token()
-    options: dict[str, Any] = {
-        **DRIVER_OPTIONS,
-        "address": "local",
-        "_node_ip_address": "127.0.0.1",
-        "_temp_dir": str(temp_dir),
-    }
+    own: dict[str, Any] = {"address": "local", "_node_ip_address": "127.0.0.1", "_temp_dir": str(temp_dir)}
     with environment_of(OWN_RAY_ENVIRONMENT), keep_sigterm_handler():
         import ray
 
         try:
             with ray_start.without_unused_processes(), ray_start.with_chosen_agent_ports(), ray_start.with_own_switches():
-                context: Any = ray.init(include_dashboard=False, **options)
+                context: Any = ray.init(include_dashboard=False, **DRIVER_OPTIONS, **own)
             if needs_token:
                 check_token()
         except BaseException as error:

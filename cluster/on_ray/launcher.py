@@ -37,7 +37,7 @@ from trilogue.cluster.config.settings import (
     leaves_one_copy,
     option_text,
     rules_after,
-    settings_of,
+    settings_among,
     system_name,
 )
 from trilogue.cluster.files import LAUNCHER, PROGRAM, Desired, RayRun, RunFile
@@ -254,27 +254,7 @@ def launch(
         UsageError: gevent has patched this process.
         LaunchError: The platform is unsupported, a node cannot run tasks, or Ray or a partition does not start in time.
     """
-    settings = settings_of(
-        partitions=partitions,
-        copies=copies,
-        stores=stores,
-        spare_sessions=spare_sessions,
-        min_copies=min_copies,
-        keep_for=keep_for,
-        keep_bytes=keep_bytes,
-        data=data,
-        listen=listen,
-        allow_tmpfs=allow_tmpfs,
-        name=plain_text(name),
-        on=on,
-        cpus=cpus,
-        memory=memory,
-        tls=tls,
-        mutual=mutual,
-        data_moved=data_moved,
-        keep=keep,
-        expire_restored=expire_restored,
-    )
+    settings = settings_among(locals(), name=plain_text(name))
     timeout_s = plain_number(timeout_s)
     require_real_threads("launch()")
     check_platform(on_ray=not in_process)
@@ -424,11 +404,11 @@ def _check_settings(settings: Settings, desired: Desired) -> None:
     record = desired.record
     growing = REDUNDANCY if leaves_one_copy(settings, record) else ()
     has_other_rules = rules_after(settings, record) != record.keep_rules
-    if differ := {
-        name: value
-        for name, value in changes(settings).items()
-        if (has_other_rules if name in OF_RULES else name not in growing and value != getattr(record, name))
-    }:
+
+    def differs(name: str, value: object) -> bool:
+        return has_other_rules if name in OF_RULES else name not in growing and value != getattr(record, name)
+
+    if differ := {name: value for name, value in changes(settings).items() if differs(name, value)}:
         options = " ".join(option_text(name, value) for name, value in differ.items())
         raise SettingsDiffer(
             f"the system runs with other settings: `{shell_command_line('up', '--data', desired.data)} {options}` changes them"

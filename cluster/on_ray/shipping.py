@@ -194,9 +194,8 @@ def _variables(pickler: _Pickler) -> Iterator[tuple[str, str, Any]]:
                     variables[name] = cell.cell_contents
             variables |= {name: function.__globals__[name] for name in _names_in(code) if name in function.__globals__}
             for name, value in variables.items():
-                if not isinstance(value, type | FunctionType | ModuleType) and not isinstance(
-                    getattr(value, "group", None), Group
-                ):
+                is_code = isinstance(value, type | FunctionType | ModuleType)
+                if not is_code and not isinstance(getattr(value, "group", None), Group):
                     yield function.__qualname__, name, value
 
 

@@ -205,11 +205,10 @@ class ActorRoutes:
     async def class_names(self) -> Collection[str]:
         """Return the names of the classes, as far as they are known without a long wait."""
         with contextlib.suppress(TimeoutError, Unavailable):
-            await (
-                self._refresh(CATALOGUE_FRESH_S)
-                if self._catalogue
-                else asyncio.wait_for(self.current_catalogue(), CATALOGUE_FRESH_S)
-            )
+            if self._catalogue:
+                await self._refresh(CATALOGUE_FRESH_S)
+            else:
+                await asyncio.wait_for(self.current_catalogue(), CATALOGUE_FRESH_S)
         return self._catalogue.entries if self._catalogue else ()
 
     async def _refresh(self, age_s_max: float) -> None:
@@ -271,12 +270,8 @@ class ActorRoutes:
             outcome = bytes(outcome)
         if (failure := failure_in(outcome)) is None:
             is_slow = outcome[:1] == VALUE and len(outcome) > self._limits.commit_bytes_max
-            body = (
-                await self._work.run(admitted, CONVERSION_S_PER_BYTE * len(outcome), result_json, outcome)
-                if is_slow
-                else result_json(outcome)
-            )
-            return HttpResponse(200, [(b"content-type", responses.JSON.encode()), responses.NO_STORE], body)
+            estimate_s = CONVERSION_S_PER_BYTE * len(outcome) if is_slow else 0.0
+            return responses.json_text_response(await self._work.run(admitted, estimate_s, result_json, outcome))
         if not (sees_all := await self.may_read_commits(admitted, group, session)):
             failure = failure_in(for_restricted(outcome)) or failure
         error: dict[str, object] = {"type": failure.type_name, "message": failure.message}

@@ -17,7 +17,7 @@ from typing import Any, Final
 from trilogue.actors.protocol.errors import TrilogueError
 from trilogue.client.calls.events import CallEvent, EventSource
 from trilogue.gateway.auth.authentication import AdmittedRequest
-from trilogue.gateway.responses import BadRequest, Request, json_of, query_of
+from trilogue.gateway.responses import COMMENT, BadRequest, Request, json_of, query_of
 from trilogue.gateway.sessions.live import LiveReader
 from trilogue.gateway.sessions.streams import suffix_of
 
@@ -25,7 +25,6 @@ SUFFIX: Final = "/events"
 KEEP_ALIVE_S: Final = 4.0  # The JavaScript client replaces a connection that is silent for 8 s.
 PART_BYTES: Final = 64 << 10
 WINDOW_BYTES: Final = 256 << 10  # About this much is decoded at once, and held for a slow client.
-_COMMENT: Final = b":\n\n"
 _END: Final = b"event: end\ndata:{}\n\n"
 _POSITION: Final = "[0-9]{1,16}"
 
@@ -56,7 +55,7 @@ async def send_events(admitted: AdmittedRequest, source: EventSource, reader: Li
         await asyncio.sleep(0)  # A long batch must not delay other requests.
 
     with contextlib.closing(source), contextlib.suppress(TrilogueError, BadRequest):
-        parts: Iterable[bytes] = [_COMMENT]
+        parts: Iterable[bytes] = [COMMENT]
         is_poll, is_last = ("live", "long-poll") in query_of(admitted.request), False
         while True:
             for part in itertools.takewhile(lambda _: not reader.is_over, parts):
@@ -66,7 +65,7 @@ async def send_events(admitted: AdmittedRequest, source: EventSource, reader: Li
             events = await _next_batch(source, reader)
             has_ended = events == []
             is_last = has_ended or is_poll
-            parts = _parts_of(events, restore) if events else [_END if has_ended else _COMMENT]
+            parts = _parts_of(events, restore) if events else [_END if has_ended else COMMENT]
     await admitted.send({"type": "http.response.body", "body": b""})
 
 

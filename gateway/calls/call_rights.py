@@ -1,14 +1,8 @@
-"""Decides whether a member may see, stop or signal a stored call (docs/operate/tokens.md#long-calls). Rules:
+"""Decides whether a member may see, stop or signal a stored call (docs/operate/tokens.md#long-calls).
 
-1. A member's *own* call is one whose message has the member as its sender. A nameless client's calls have no owner.
-   A continuation belongs to the owner of the call that it continues.
-2. With the right to write, a member may stop its own call, and send it the signals that `caller_may_signal` lists.
-3. With the right to trim, a member may stop and signal anybody's call.
-4. If a method is not exposed, only the system's owner may stop its calls, or send other signals than the listed ones.
-5. Once a call's message is gone, its failure or its journal's copy counts. Without those, the call has no owner, and may be
-   of any method.
-6. Without the right to read, a member sees only its own calls. One that the back end has made in its name counts only if its
-   method is exposed, or lists signals.
+A member's *own* call is one whose message has the member as its sender. A nameless client's calls have no owner, and a
+continuation belongs to the owner of the call that it continues. Once a call's message is gone, its failure or its journal's
+copy counts. Without those, the call has no owner, and may be of any method.
 """
 
 from collections.abc import Callable

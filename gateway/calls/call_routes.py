@@ -37,8 +37,6 @@ _FORMS: Final = "result/CLASS/ID/SEQ/cancel or /v1/result/CLASS/ID/SEQ/signals/N
 
 
 class CallAddress(NamedTuple):
-    """The stored call that a path names."""
-
     class_name: str
     session: str
     seq: int
@@ -108,10 +106,8 @@ class CallRoutes:
         group, is_queued = await self._authorize(admitted, call, name)
         key = repr((admitted.rights.name, key))
         is_restricted = not admitted.rights.may("trim")(call.session)
-        is_stored = await signal_call(
-            self._parts, group, call.session, SignalRequest(call.seq, name, key, value, is_queued, is_restricted)
-        )
-        return json_response({"stored": is_stored})
+        signal = SignalRequest(call.seq, name, key, value, is_queued, is_restricted)
+        return json_response({"stored": await signal_call(self._parts, group, call.session, signal)})
 
     async def _authorize(self, admitted: AdmittedRequest, call: CallAddress, name: str) -> tuple[str, bool]:
         """Return the call's group, and whether it queues this signal. Raises `BadRequest` unless the member may send that."""

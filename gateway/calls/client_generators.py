@@ -46,10 +46,8 @@ def adapt(paths: dict[str, Any], components: dict[str, Schema]) -> dict[str, Sch
         modules.add((package, _module_of(name)))
         operation["operationId"] = name
         places = [(one, one["name"]) for one in operation["parameters"] if one["in"] == "query" and "schema" in one]
-        for holder, place in (
-            (operation.get("requestBody", {}), "body"),
-            (operation["responses"].get("200", {}), "response_200"),
-        ):
+        bodies = {"body": operation.get("requestBody", {}), "response_200": operation["responses"].get("200", {})}
+        for place, holder in bodies.items():
             places += [(media, place) for media in holder.get("content", {}).values()]
         for holder, place in places:
             if (schema := adapter.inline(holder["schema"], name, place)) != holder["schema"]:

@@ -8,7 +8,7 @@ from trilogue.client import Client
 from trilogue.client.client import parts_of
 from trilogue.client.commit_io.cancelling import cancel_call, cancel_timer
 from trilogue.client.connection.queries import SEQ_MAX
-from trilogue.commits.calls.continuations import Choice
+from trilogue.commits.calls.continuations import Choice, choice_of
 from trilogue.commits.commit import check_group
 from trilogue.durable.management import operator_commands
 from trilogue.gateway.responses import JSON, BadRequest, Request, value_of
@@ -48,14 +48,9 @@ def json_body(request: Request, bytes_max: int) -> object:
 
 
 def choice_in(body: Mapping[Any, object]) -> Choice | None:
-    match body.get("choice"):
-        case None:
-            return None
-        case "anyway":
-            return Choice.ANYWAY
-        case "afresh":
-            return Choice.AFRESH
-    raise BadRequest(400, "the choice must be anyway or afresh")
+    if (name := body.get("choice")) not in (None, "anyway", "afresh"):
+        raise BadRequest(400, "the choice must be anyway or afresh")
+    return choice_of(anyway=name == "anyway", afresh=name == "afresh")
 
 
 def action_of(request: Request) -> Action:

@@ -7,7 +7,7 @@
 """
 
 from collections.abc import Callable, Sequence
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 from trilogue.actors.runtime.clocks import time_of
 from trilogue.client.connection.queries import SEQ_MAX
@@ -88,19 +88,12 @@ def _name_of(one: OpenFailedCall) -> dict[str, Any]:
     return {"class": class_name, "id": actor_id, "seq": one.note.seq or None, "failed_us": _failed_us(one)}
 
 
-class RetryRequest(NamedTuple):
-    """A request to resume calls."""
-
-    calls: list[UnfinishedCall]
-    included: Included
-    choice: Choice | None
-
-
-def batch_of(request: Request) -> RetryRequest:
+def batch_of(request: Request) -> tuple[list[UnfinishedCall], Included, Choice | None]:
+    """Parse a request to resume calls."""
     match json_body(request, BATCH_BYTES_MAX):
         case {"calls": list(calls), **more} if 0 < len(calls) <= BATCH_CALLS_MAX:
             included = Included(closed=more.get("include_closed") is True, refusals=True)
-            return RetryRequest([*map(_call_named, calls)], included, choice_in(more))
+            return [*map(_call_named, calls)], included, choice_in(more)
     raise BadRequest(400, f"give 1 to {BATCH_CALLS_MAX} calls")
 
 

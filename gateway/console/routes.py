@@ -27,8 +27,8 @@ from trilogue.durable.management.unfinished_calls import FAILED, CallQuery, stat
 from trilogue.gateway.auth.authentication import AdmittedRequest
 from trilogue.gateway.calls.actor_calls import ActorRoutes
 from trilogue.gateway.console import access, actions, call_events, failed_calls, views
+from trilogue.gateway.console.access import Viewer
 from trilogue.gateway.console.system_view import SystemView
-from trilogue.gateway.console.visibility import Viewer
 from trilogue.gateway.console.whole_values import WHOLE, detached_response, gone, response_of, whole_response
 from trilogue.gateway.heavy_work import INLINE_S_MAX, HeavyWork
 from trilogue.gateway.responses import BadRequest, HttpResponse, json_response, problem, query_of

@@ -32,7 +32,7 @@ from trilogue.durable.management.failure_counts import failure_counts
 from trilogue.durable.management.group_status import FailedCounts, GroupStatus
 from trilogue.durable.management.statuses import HELD_UP
 from trilogue.durable.management.timeline.building import cause_in
-from trilogue.gateway.console.visibility import Viewer
+from trilogue.gateway.console.access import Viewer
 
 FRESH_S: Final = 1.0
 FAILED_FRESH_S: Final = 10.0

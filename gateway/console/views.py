@@ -24,7 +24,7 @@ from trilogue.durable.management.timeline.reading import ActorPast, Page
 from trilogue.durable.management.timeline.steps import ShownValue, summary_of, value_of
 from trilogue.gateway.auth.access import MemberRights
 from trilogue.gateway.calls.call_rights import shown_to
-from trilogue.gateway.console.visibility import ActorRights
+from trilogue.gateway.console.access import ActorRights
 from trilogue.gateway.console.whole_values import link_values
 from trilogue.gateway.sessions.message_json import needs_text
 from trilogue.values.collections.references import SplitState, State
@@ -63,13 +63,8 @@ def timeline_report(past: ActorPast, limit: int, rights: ActorRights, secrets: C
         page = {"before": entry["seq"] + 1, "limit": 1} if entry["seq"] else {"before": past.before, "limit": limit}
         link_values(entry, "timeline", {**actor, **page})
     version = version_of(past.commits[-1].state) if rights.has_internals else ""
-    return {
-        **timeline,
-        **actor,
-        **rights._asdict(),
-        "is_sleeping": past.present.sleep.wait is not None,
-        "state_version": version,
-    }
+    is_sleeping = past.present.sleep.wait is not None
+    return {**timeline, **actor, **rights._asdict(), "is_sleeping": is_sleeping, "state_version": version}
 
 
 def abridged(state: State) -> tuple[State, bool]:
@@ -89,9 +84,8 @@ def _end_of(stored: Stored, bytes_max: int) -> tuple[Stored, int]:
         last = [(item,) for item in stored.items.between(max(0, length - ITEMS_SHOWN_MAX), length)][::-1]
     else:
         length = stored.length
-        last = [
-            *islice((entry for page in reversed(stored.pages.values()) for entry in reversed(page.values())), ITEMS_SHOWN_MAX)
-        ]
+        backwards = (entry for page in reversed(stored.pages.values()) for entry in reversed(page.values()))
+        last = [*islice(backwards, ITEMS_SHOWN_MAX)]
     count = len([*takewhile(bytes_max.__ge__, accumulate(sum(map(len, item)) for item in last))])
     shown, left = last[:count][::-1], length - count
     note = pack(f"… {left:,} earlier items")

@@ -18,7 +18,7 @@ from trilogue.actors.protocol.provenance import no_constant
 from trilogue.commits.calls.readable import readable
 from trilogue.durable.catalogue.secret_paths import Paths, hidden
 from trilogue.durable.management.timeline.steps import Detached, ShownValue, returned_in
-from trilogue.gateway.responses import JSON, NO_STORE, BadRequest, HttpResponse, json_of, json_response
+from trilogue.gateway.responses import BadRequest, HttpResponse, json_of, json_response, json_text_response
 from trilogue.values.collections.references import SplitState
 from trilogue.values.value_format import masked_json
 
@@ -26,7 +26,6 @@ WHOLE: Final = "whole"
 
 
 def gone() -> BadRequest:
-    """Return the error for a value that is not stored."""
     return BadRequest(404, "this value is no longer stored")
 
 
@@ -49,20 +48,14 @@ def response_of(digest: str | None, view: Callable[..., object], *arguments: Any
 
 
 def whole_response(stored: object, secrets: Paths | None = None) -> HttpResponse:
-    """Respond with a stored value as JSON."""
-    return _text_response(_json_of(stored, secrets))
+    return json_text_response(_json_of(stored, secrets))
 
 
 def detached_response(detached: Detached, content: bytes) -> HttpResponse:
-    """Respond with the value to which `detached` refers."""
     if detached.is_outcome:
         return whole_response(returned_in(content))
     members = (json_of(name) + b":" + _json_of(stored) for name, stored in msgpack.unpackb(content).items())
-    return _text_response(b"{" + b",".join(members) + b"}")
-
-
-def _text_response(text: bytes) -> HttpResponse:
-    return HttpResponse(200, [(b"content-type", JSON.encode()), NO_STORE], text)
+    return json_text_response(b"{" + b",".join(members) + b"}")
 
 
 def _json_of(stored: object, secrets: Paths | None = None) -> bytes:

@@ -61,10 +61,9 @@ class ListRoutes:
             if call.access.may(READ_PART, room.session):
                 fields = {name: value for name, value in room._asdict().items() if name != "last"}
                 is_visible = room.last is not None and call.access.may_see(room.last)
-                rows.append(
-                    b'%b,"last":%b}' % (json_of(fields)[:-1], lasts.get(room.session, b"null") if is_visible else b"null")
-                )
-        return HttpResponse(200, [(b"content-type", responses.JSON.encode()), responses.NO_STORE], b"[%b]" % b",".join(rows))
+                last = lasts.get(room.session, b"null") if is_visible else b"null"
+                rows.append(b'%b,"last":%b}' % (json_of(fields)[:-1], last))
+        return responses.json_text_response(b"[%b]" % b",".join(rows))
 
     async def set_room(self, call: AdmittedRequest) -> HttpResponse:
         request = call.request

@@ -53,9 +53,8 @@ def positions_of(body: bytes, rights: Rights, sessions_max: int) -> tuple[dict[s
             positions[session] = QueuedPosition(**seq)
         elif isinstance(seq, list | dict):
             raise BadRequest(400, f"the seq of {session!r:.100} must be a whole number or null")
-    return positions, [
-        session for session, seq in positions.items() if seq is not None and not may_read(check_session(session))
-    ]
+    unmatched = [session for session, seq in positions.items() if seq is not None and not may_read(check_session(session))]
+    return positions, unmatched
 
 
 async def seq_at_joining(parts: ClientParts, member: str, session: str, since: datetime, *, is_granted: bool) -> int:

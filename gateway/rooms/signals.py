@@ -1,10 +1,7 @@
-"""`POST /v1/signal/SESSION`: a transient value, such as "is typing", for the session's current readers. Rules:
+"""`POST /v1/signal/SESSION`: a transient value, such as "is typing", for the session's current readers.
 
-1. A signal needs the right to write. Its sender is the member's name, which the request cannot change.
-2. Its value is JSON of at most `SIGNAL_BYTES_MAX`. Line breaks become spaces, so that it fits into one line of an event.
-3. In each gateway, a member may send `SIGNALS_PER_S`, after a burst of `SIGNALS_AT_ONCE`. Further signals are refused and not
-   queued, because they would be outdated.
-4. A signal reaches other members, so it passes the program's check like a message.
+A signal reaches other members, so it needs the right to write, and passes the program's check like a message. Signals above a
+member's rate are refused and not queued, because they would be outdated.
 """
 
 import asyncio
@@ -18,13 +15,12 @@ from trilogue.actors.protocol.sequencing.mutations import APPEND, Mutation
 from trilogue.client.connection.links import Links
 from trilogue.client.connection.signals import send_signal
 from trilogue.gateway.auth.authentication import AdmittedRequest
-from trilogue.gateway.responses import RETRY_SOON, HttpResponse, problem, query_of, value_of
+from trilogue.gateway.responses import ONE_LINE, RETRY_SOON, HttpResponse, problem, query_of, value_of
 from trilogue.gateway.sessions.checks import Checker, Draft
 from trilogue.wire import SIGNAL_BYTES_MAX
 
 SIGNALS_PER_S: Final = 10
 SIGNALS_AT_ONCE: Final = 30
-_ONE_LINE: Final = bytes.maketrans(b"\r\n", b"  ")
 
 
 class SignalRates:
@@ -71,7 +67,7 @@ class SignalRoute:
                 return problem(413, f"the application has rewritten the signal to more than {SIGNAL_BYTES_MAX} bytes")
             call.access.check_unchanged()
         try:
-            await send_signal(self._links, wire.Signal(session, member, body.translate(_ONE_LINE).strip()))
+            await send_signal(self._links, wire.Signal(session, member, body.translate(ONE_LINE).strip()))
         except Unavailable:
             return problem(503, "the system does not answer, so the signal may be lost", RETRY_SOON)
         return HttpResponse(204)

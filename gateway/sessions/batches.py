@@ -1,10 +1,4 @@
-"""Maps `POST /v1/batch/SESSION` onto an atomic batch. No I/O. Rules:
-
-1. The request's body is a JSON array, and each element becomes one message. An element's text is stored unchanged.
-2. With `?type=CONTENT-TYPE`, each element is a base64 string, and the messages have the given content type.
-3. `Idempotency-Key` is the `key` of `Client.send_batch`, and `If-Match` is its `expected_seq`.
-4. Every message gets the headers in `Message-Headers`.
-"""
+"""Maps `POST /v1/batch/SESSION` onto an atomic batch (docs/reference/http.md), as `Client.send_batch` would send it. No I/O."""
 
 import base64
 import json

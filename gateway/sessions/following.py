@@ -15,7 +15,7 @@ import asyncio
 import contextlib
 import glob
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
-from typing import Any, Final, NamedTuple
+from typing import Any, NamedTuple
 
 from trilogue.actors.printable import text_or_base64
 from trilogue.actors.protocol.delivery.excerpts import MESSAGE_OVERHEAD_BYTES
@@ -31,16 +31,12 @@ from trilogue.client.client import parts_of
 from trilogue.client.reading.following import PatternSubscription
 from trilogue.client.reading.pattern_source import check_patterns
 from trilogue.gateway.auth.authentication import AdmittedRequest
-from trilogue.gateway.responses import BadRequest, HttpResponse, Request, json_of, json_response, query_of
+from trilogue.gateway.responses import COMMENT, BadRequest, HttpResponse, Request, flag_of, json_of, json_response, query_of
 from trilogue.gateway.sessions.live import LiveReader
 from trilogue.gateway.sessions.message_json import times_of
 
-KEEP_ALIVE: Final = b":\n\n"
-
 
 class FollowQuery(NamedTuple):
-    """The parsed query of a request."""
-
     patterns: list[str]
     cursor: str | None
     is_live: bool
@@ -56,15 +52,14 @@ def follow_query_of(request: Request, limits: Limits) -> FollowQuery:
         raise BadRequest(400, "name the sessions to follow: /v1/follow?pattern=chat-*")
     if params.get("live", "sse") != "sse":
         raise BadRequest(400, "live must be sse; omit it to read one page")
-    if (changes := params.get("changes", "false")) not in ("true", "false"):
-        raise BadRequest(400, "changes must be true or false")
+    has_changes = flag_of(params, "changes")
     limit = params.get("limit", str(limits.page_messages_max))
     if not (limit.isascii() and limit.isdigit() and len(limit) < 19 and int(limit) > 0):
         raise BadRequest(400, "limit must be a whole number, 1 or more")
     is_live = "live" in params
     resumed = request.headers.get(b"last-event-id", b"").decode("latin-1") if is_live else ""
     cursor = resumed or params.get("cursor")
-    return FollowQuery(check_patterns(patterns), cursor, is_live, min(int(limit), limits.page_messages_max), changes == "true")
+    return FollowQuery(check_patterns(patterns), cursor, is_live, min(int(limit), limits.page_messages_max), has_changes)
 
 
 def _row_of(message: Message) -> dict[str, Any]:
@@ -172,7 +167,7 @@ class PatternResponse:
                     # Even without an event, the cursor may have moved past messages of sessions that do not match.
                     if not (event.done() or is_stopped()):
                         known, cursor = cursor, self._subscription.cursor
-                        await send(KEEP_ALIVE if cursor == known else self._event("control", {"cursor": cursor}))
+                        await send(COMMENT if cursor == known else self._event("control", {"cursor": cursor}))
             finally:
                 event.cancel()
             if is_stopped():

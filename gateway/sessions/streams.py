@@ -162,12 +162,9 @@ def edit_of(request: responses.Request) -> mutations.Mutation:
         raise BadRequest(400, "form must be value, or left out")
     session, _, seq = request.name.rpartition("/")
     kind, body = _message(request) if request.method == "PUT" else ("", None)
-    edit = mutations.Mutation(
-        session, REPLACE, body=body, content_type=kind, seq=whole_number("the seq", seq.lstrip("0").encode(), 2**53)
-    )
-    if body is None:
-        return edit
-    return edit._replace(form=BodyForm.VALUE if form else BodyForm.POSTED)
+    number = whole_number("the seq", seq.lstrip("0").encode(), 2**53)
+    edit = mutations.Mutation(session, REPLACE, body=body, content_type=kind, seq=number)
+    return edit if body is None else edit._replace(form=BodyForm.VALUE if form else BodyForm.POSTED)
 
 
 def _message(request: responses.Request) -> tuple[str, bytes]:
@@ -321,9 +318,9 @@ class StreamReadQuery(NamedTuple):
     revision: int
     since: datetime | timedelta | None = None
     resumed_restore: int | None = None  # The `restore_number` of the live read that this one resumes, if that is known.
-    restore: int = 0  # The system's `restore_number`.
     is_since_joining: bool = False
     before: int = 0
+    restore: int = 0  # The system's `restore_number`.
 
 
 class StreamPage(NamedTuple):
@@ -358,10 +355,8 @@ def read_query_of(request: responses.Request, limits: Limits) -> StreamReadQuery
     resumed_restore = cursor_number // CURSORS_PER_RESTORE if cursor_number else None
     if live == "sse" and b"last-event-id" in request.headers:
         event_offset, _, number = request.headers[b"last-event-id"].partition(b"-r")
-        offset, resumed_restore = (
-            event_offset.decode("latin-1"),
-            whole_number("Last-Event-ID", number or b"0", RESTORE_NUMBERS),
-        )
+        offset = event_offset.decode("latin-1")
+        resumed_restore = whole_number("Last-Event-ID", number or b"0", RESTORE_NUMBERS)
     found = _OFFSET.fullmatch(offset)
     after = int(found[1]) if found else {"-1": FIRST, "now": NOW}.get(offset)
     if found and (found[2] or (resumed_restore is None and not view)):
@@ -378,18 +373,8 @@ def read_query_of(request: responses.Request, limits: Limits) -> StreamReadQuery
         raise BadRequest(400, "since must not be combined with offset=now")
     # An offset overrides `since`, because a client that resumes at an offset still sends its original `since`.
     since = since if after == FIRST else None
-    return StreamReadQuery(
-        after,
-        live,
-        view,
-        limit,
-        cursor_number,
-        revision,
-        since,
-        resumed_restore,
-        is_since_joining=responses.flag_of(params, "joined"),
-        before=before,
-    )
+    joined = responses.flag_of(params, "joined")
+    return StreamReadQuery(after, live, view, limit, cursor_number, revision, since, resumed_restore, joined, before)
 
 
 def since_of(text: str) -> datetime | timedelta:
@@ -470,12 +455,8 @@ def missing(state: mutations.MutationResult) -> HttpResponse:
 
 def gone(first_available: int) -> HttpResponse:
     """Return the 410 response for an offset whose messages were trimmed or deleted."""
-    first = offset_of(first_available - 1)
-    return problem(
-        410,
-        f"the messages before seq {first_available} are gone: continue at Stream-First-Offset",
-        (b"stream-first-offset", first),
-    )
+    first = b"stream-first-offset", offset_of(first_available - 1)
+    return problem(410, f"the messages before seq {first_available} are gone: continue at Stream-First-Offset", first)
 
 
 def _kind(state: mutations.MutationResult, view: str) -> str:
@@ -589,20 +570,16 @@ def read(request: responses.Request, query: StreamReadQuery, page: StreamPage, c
 
 def edits_read(state: mutations.MutationResult, edits: list[Edit], upto: int | None) -> HttpResponse:
     """Return the response for `view=edits`. `upto` is the revision to resume after, or None if no edits remain."""
-    kind = state.properties.content_type
-    rows = (
-        (
-            one.seq,
-            b"erased" if one.body is None else b"replaced",
-            _content(kind, one.body or b"", form_of(one.kind), is_edit=True),
-        )
-        for one in edits
-    )
+
+    def row(edit: Edit) -> bytes:
+        content = _content(state.properties.content_type, edit.body or b"", form_of(edit.kind), is_edit=True)
+        return b'{"seq":%d,"edit":"%b",%b}' % (edit.seq, b"erased" if edit.body is None else b"replaced", content)
+
     revision = b"%d" % (state.properties.revision if upto is None else upto)
     headers = [(b"content-type", responses.JSON.encode()), NO_STORE, (b"stream-revision", revision)]
     if upto is None:
         headers.append(UP_TO_DATE)
-    return HttpResponse(200, headers, b"[%b]" % b",".join(b'{"seq":%d,"edit":"%b",%b}' % row for row in rows))
+    return HttpResponse(200, headers, b"[%b]" % b",".join(map(row, edits)))
 
 
 def events_headers(state: mutations.MutationResult, view: str) -> list[responses.Header]:

@@ -7,6 +7,7 @@
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from dataclasses import dataclass, field
 
 from trilogue.actors.protocol.errors import MessageTooLarge
 from trilogue.actors.protocol.format.handler_sessions import may_be_actor
@@ -35,23 +36,16 @@ from trilogue.gateway.sessions import batches, checks, streams
 from trilogue.gateway.sessions.checks import Checker
 
 
+@dataclass(eq=False)
 class Writer:
-    """Writes with one client. `check_actor` guards the sessions of actors, and `system_token` returns the current token."""
+    """Writes with one client."""
 
-    def __init__(
-        self,
-        parts: ClientParts,
-        check_actor: Callable[[Rights, Mutation], Awaitable[None]],
-        checker: Checker | None,
-        system_token: Callable[[], str],
-        limits: Limits,
-    ) -> None:
-        self._parts = parts
-        self._check_actor = check_actor
-        self._checker = checker
-        self._system_token = system_token
-        self._limits = limits
-        self._gaps: set[int] = set()  # hashes of recent requests that were refused for skipping a Producer-Seq
+    _parts: ClientParts
+    _check_actor: Callable[[Rights, Mutation], Awaitable[None]]  # guards the sessions of actors
+    _checker: Checker | None
+    _system_token: Callable[[], str]
+    _limits: Limits
+    _gaps: set[int] = field(default_factory=set)  # hashes of recent requests that were refused for skipping a Producer-Seq
 
     def forget_gaps(self) -> None:
         self._gaps.clear()
@@ -117,12 +111,10 @@ class Writer:
         """Return `sent` itself unless the check rewrites it."""
         if self._checker is None or (sent.body is None and not sent.batch and sent.action != REPLACE):
             return sent
-        original = None
+        original, history = None, self._parts.history
         if sent.action == REPLACE:
-            original = next(iter(await self._parts.history.left(sent.session, sent.seq - 1, sent.seq)), None)
-            if original is None and (
-                sent.body is not None or sent.seq > (await self._parts.history.extent(sent.session)).last_seq
-            ):
+            original = next(iter(await history.left(sent.session, sent.seq - 1, sent.seq)), None)
+            if original is None and (sent.body is not None or sent.seq > (await history.extent(sent.session)).last_seq):
                 raise BadRequest(404, "there is no such message, or not any more")
             if original is None or original.edit == "erased" or not (sent.of_anyone or original.sender == member):
                 return sent  # The system refuses it, or it erases what no reader gets.

@@ -12,11 +12,10 @@ from trilogue.actors.protocol.format.records import Properties
 from trilogue.actors.protocol.messages import Edit, Message
 from trilogue.actors.protocol.sequencing.mutations import MutationResult
 from trilogue.gateway.heavy_work import INLINE_S_MAX
-from trilogue.gateway.responses import BadRequest, HttpResponse, json_of, value_of
+from trilogue.gateway.responses import ONE_LINE, BadRequest, HttpResponse, json_of, value_of
 from trilogue.gateway.sessions import streams
 from trilogue.gateway.sessions.message_json import times_of
 
-COMMENT: Final = b":\n\n"
 READY: Final = b"event: ready\ndata:{}\n\n"
 RESUMED: Final = b'event: ready\ndata:{"resumed":true}\n\n'
 NO_MESSAGE: Final = b"null"
@@ -25,7 +24,6 @@ EVENT_BYTES_MAX: Final = 256 * 1024
 PREVIEW_BYTES_MAX: Final = 1_024
 PREVIEW_TEXT_CHARACTERS_MAX: Final = 200
 SHORT_VALUES_BYTES_MAX: Final = 3_072  # A character may take 12 bytes as an escape.
-_ONE_LINE: Final = bytes.maketrans(b"\r\n", b"  ")  # Valid JSON has line breaks only as white space.
 
 
 def event(name: bytes, value: Any) -> bytes:
@@ -42,7 +40,7 @@ def encoded(properties: Properties, messages: Sequence[Message]) -> bytes | None
     state = MutationResult(0, properties=properties)
     if cost_of_messages(messages) > EVENT_BYTES_MAX or _is_costly(state, [one.body for one in messages]):
         return None
-    return streams.body_of(streams.StreamPage(state, 0, messages), "messages").translate(_ONE_LINE)
+    return streams.body_of(streams.StreamPage(state, 0, messages), "messages").translate(ONE_LINE)
 
 
 def _is_costly(state: MutationResult, bodies: list[bytes]) -> bool:
@@ -63,7 +61,7 @@ def edits_event(session: str, since: int, properties: Properties, edits: list[Ed
     state, bodies = MutationResult(0, properties=properties), [one.body or b"" for one in edits]
     if sum(map(len, bodies)) > EVENT_BYTES_MAX or _is_costly(state, bodies):
         return None
-    listed = streams.edits_read(state, edits, None).body.translate(_ONE_LINE)
+    listed = streams.edits_read(state, edits, None).body.translate(ONE_LINE)
     fields = json_of(session), since, properties.revision, listed
     return b'event: edits\ndata:{"session":%b,"since":%d,"revision":%d,"edits":%b}\n\n' % fields
 

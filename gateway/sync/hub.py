@@ -21,11 +21,11 @@ from trilogue.client.client import parts_of
 from trilogue.gateway.auth.authentication import AdmittedRequest
 from trilogue.gateway.responses import RETRY_SOON, BadRequest, query_of
 from trilogue.gateway.sessions.live import LiveReader
-from trilogue.gateway.sync import events, summary
+from trilogue.gateway.sync import summary
 from trilogue.gateway.sync.output import Flusher
 from trilogue.gateway.sync.presence import GatewayPresence
 from trilogue.gateway.sync.rooms import Rooms
-from trilogue.gateway.sync.stream import OpeningQueue, StreamStart, SyncStream
+from trilogue.gateway.sync.stream import OpeningQueue, SyncStream
 
 logger = logging.getLogger(__name__)
 
@@ -36,16 +36,13 @@ CHECKED_ROOMS_PER_TICK: Final = 50
 CHECK_ROUND_TICKS_MIN: Final = 10
 _OFFLINE: Final = "the gateway cannot reach the system: try again"
 
+type ClassNames = Callable[[], Awaitable[Collection[str]]]  # Returns the names of the actor classes.
+
 
 class SyncHub:
     """The sync streams that use one client. `open_client` returns further clients."""
 
-    def __init__(
-        self,
-        client: Client,
-        open_client: Callable[[], Awaitable[Client]],
-        class_names: Callable[[], Awaitable[Collection[str]]],
-    ) -> None:
+    def __init__(self, client: Client, open_client: Callable[[], Awaitable[Client]], class_names: ClassNames) -> None:
         self._class_names = class_names
         self._client = client
         self._links = parts_of(client).links
@@ -79,13 +76,11 @@ class SyncHub:
         if self._is_closed:
             return None
         self._begin_ticking()
-        cursor = dict(query_of(call.request)).get("cursor")
-        buckets = summary.buckets_of(call.request.headers, self._system)
-        stream = SyncStream(call, reader, self._rooms, self._flusher, self._turns, StreamStart(cursor, buckets))
+        stream = SyncStream(call, reader, self._rooms, self._flusher, self._turns, self._system)
         self._streams.add(stream)
         try:
             with self.presence.connected(call.rights.name):
-                await stream.run(events.event(b"hello", {"member": call.rights.name, "system": self._system}))
+                await stream.run()
         finally:
             self._streams.discard(stream)
         return stream.error

@@ -11,12 +11,12 @@
 
 import asyncio
 from collections.abc import Callable, Container
+from dataclasses import dataclass, field
 from typing import Final
 
 from trilogue.gateway.auth.authentication import AdmittedRequest
-from trilogue.gateway.responses import WRITE_NOW
+from trilogue.gateway.responses import COMMENT, WRITE_NOW
 from trilogue.gateway.sessions.live import LiveReader
-from trilogue.gateway.sync.events import COMMENT
 
 SILENCE_S_MAX: Final = 4.0
 UNPAID_BYTES_MAX: Final = 16 * 1024
@@ -41,43 +41,32 @@ class Flusher:
             output.flush(now_s)
 
 
+@dataclass(slots=True, eq=False, repr=False)
 class Output:
     """The response of one stream, after its headers."""
 
-    __slots__ = (
-        "_call",
-        "_flusher",
-        "_is_idle",
-        "_is_poll",
-        "_owners",
-        "_queue",
-        "_reader",
-        "_sent_at_s",
-        "_unpaid_bytes",
-        "_unpaid_bytes_max",
-        "_write_now",
-        "queued_bytes",
-        "unpaid_requests",
-    )
+    _call: AdmittedRequest
+    _reader: LiveReader
+    _flusher: Flusher
+    is_poll: bool = field(kw_only=True)
+    queued_bytes: int = 0
+    unpaid_requests: float = 0.0  # Work that is charged with the task's next write.
+    _owners: list[object] = field(default_factory=list)  # One for each event, which has two parts in the queue.
+    _queue: list[bytes] = field(default_factory=list)
+    _is_idle: bool = False
+    _unpaid_bytes: int = 0
+    _unpaid_bytes_max: int = field(init=False)
+    _sent_at_s: float = field(init=False)
+    _write_now: Callable[[bytes], bool] | None = field(init=False)
 
-    def __init__(self, call: AdmittedRequest, reader: LiveReader, flusher: Flusher, *, is_poll: bool) -> None:
-        self.queued_bytes = 0
-        self.unpaid_requests = 0.0  # Work that is charged with the task's next write.
-        self._call = call
-        self._reader = reader
-        self._flusher = flusher
-        self._write_now: Callable[[bytes], bool] | None = None if is_poll else call.scope.get(WRITE_NOW)
-        self._is_poll = is_poll
-        self._owners: list[object] = []  # One for each event, which has two parts in the queue.
-        self._queue: list[bytes] = []
-        self._is_idle = False
-        self._sent_at_s = flusher.loop.time()
-        self._unpaid_bytes = 0
-        self._unpaid_bytes_max = min(UNPAID_BYTES_MAX, call.rights.bytes_per_s)
+    def __post_init__(self) -> None:
+        self._unpaid_bytes_max = min(UNPAID_BYTES_MAX, self._call.rights.bytes_per_s)
+        self._sent_at_s = self._flusher.loop.time()
+        self._write_now = None if self.is_poll else self._call.scope.get(WRITE_NOW)
 
     def add(self, event: bytes, suffix: bytes = b"", owner: object = None) -> None:
         """Queue an event. It stays shared with other streams until it is written."""
-        if not self._queue or self._is_poll:
+        if not self._queue or self.is_poll:
             self._flusher.add(self)
         self._queue += event, suffix
         self._owners.append(owner)
@@ -109,7 +98,7 @@ class Output:
 
     async def write_or_wait(self) -> None:
         """Write the queue and wait for the rate limits. If the queue is empty, wait until the reader is woken."""
-        if not self._queue or self._is_poll:
+        if not self._queue or self.is_poll:
             self._is_idle = True
             try:
                 await self._reader.wait()

@@ -24,9 +24,9 @@ from trilogue.client.connection.links import Links
 from trilogue.client.connection.routes import Divided
 from trilogue.client.rooms import REQUEST_MEMBERS_MAX, names_of, standings_of
 from trilogue.gateway.auth.authentication import AdmittedRequest
-from trilogue.gateway.responses import BadRequest, flag_of, query_of
+from trilogue.gateway.responses import COMMENT, BadRequest, flag_of, query_of
 from trilogue.gateway.sessions.live import LiveReader
-from trilogue.gateway.sync.events import COMMENT, event
+from trilogue.gateway.sync.events import event
 from trilogue.gateway.sync.output import Flusher, Output
 
 LINGER_S: Final = 2.0

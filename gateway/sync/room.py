@@ -9,14 +9,15 @@
 """
 
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Collection
+from dataclasses import dataclass, field
 from itertools import filterfalse
 from typing import Final, Protocol
 
 from trilogue import wire
 from trilogue.actors.protocol.delivery.fan_out import cost_of_messages
 from trilogue.actors.protocol.errors import TrilogueError
-from trilogue.actors.protocol.format.read_positions import NO_SETTINGS
+from trilogue.actors.protocol.format.read_positions import NO_SETTINGS, RoomSettings
 from trilogue.actors.protocol.format.records import NO_PROPERTIES, Properties
 from trilogue.actors.protocol.messages import Edit, Message
 from trilogue.actors.protocol.provenance import shown_time_us
@@ -32,7 +33,7 @@ _ROW: Final = (
 
 
 class Outlet(Protocol):
-    """A member's stream, as its rooms see it."""
+    """A member's stream, as its rooms and its read positions see it."""
 
     member: str
     depth: int  # The number of a room's newest messages among which unread ones are counted.
@@ -49,39 +50,28 @@ class Outlet(Protocol):
     def counted(self, place: RoomPosition, has_changed: bool) -> None:
         """Handle the place's new count."""
 
+    def moved(self, sessions: Collection[str] | None) -> None:
+        """Handle newly loaded read positions, which may differ in these sessions, or in any if None."""
+
     def fail(self, error: TrilogueError) -> None:
         """End the stream."""
 
 
+@dataclass(slots=True, eq=False, repr=False)
 class RoomPosition:
     """One stream's state in one room. While it `is_current`, the client has been told everything up to the room's head."""
 
-    __slots__ = (
-        "hidden_upto",
-        "is_capped",
-        "is_current",
-        "is_shown",
-        "joined_at",
-        "next_position",
-        "outlet",
-        "position",
-        "room",
-        "settings",
-        "unread",
-    )
-
-    def __init__(self, outlet: Outlet, room: Room, joined_at: int) -> None:
-        self.outlet = outlet
-        self.room = room
-        self.joined_at = joined_at  # A moment (``loading``). The first row must reflect all trims before it.
-        self.hidden_upto = 0  # The last seq that the member's grant hides.
-        self.position = 0  # The read position for which `unread` is counted.
-        self.next_position = 0  # The newest known read position.
-        self.settings = NO_SETTINGS
-        self.unread = 0
-        self.is_capped = False
-        self.is_current = False
-        self.is_shown = False
+    outlet: Outlet
+    room: Room
+    joined_at: int  # A moment (``loading``). The first row must reflect all trims before it.
+    hidden_upto: int = 0  # The last seq that the member's grant hides.
+    position: int = 0  # The read position for which `unread` is counted.
+    next_position: int = 0  # The newest known read position.
+    settings: RoomSettings = NO_SETTINGS
+    unread: int = 0
+    is_capped: bool = False
+    is_current: bool = False
+    is_shown: bool = False
 
     @property
     def counted_after(self) -> int:
@@ -121,41 +111,32 @@ class RoomPosition:
         return first_seq, room.head, room.properties.revision, room.properties.life, self.position, self.unread
 
 
+@dataclass(slots=True, eq=False, repr=False)
 class Room(CountedRoom):
-    """One session (a `Watcher`). It calls `schedule(room, is_urgent)` when it needs ``loading``."""
+    """One session (a `Watcher`). It calls `_schedule(room, is_urgent)` when it needs ``loading``."""
 
-    __slots__ = (
-        "_held",
-        "_held_bytes",
-        "_schedule",
-        "changed_at",
-        "checked_at",
-        "heard",
-        "is_loaded",
-        "is_subscribed",
-        "last",
-        "last_at_us",
-        "last_seq",
-        "places",
-        "properties",
-        "waiting",
-    )
+    name: str
+    _schedule: Callable[[Room, bool], None]
+    heard: int | None = None
+    is_subscribed: bool = False
+    is_loaded: bool = False
+    properties: Properties = NO_PROPERTIES
+    last: bytes = events.NO_MESSAGE  # The preview: the last message that is not quiet.
+    last_at_us: int = 0
+    last_seq: int = 0
+    places: dict[RoomPosition, None] = field(default_factory=dict)
+    waiting: dict[RoomPosition, None] = field(default_factory=dict)  # The places that need a count.
+    checked_at: int = 0  # The moment at which `first_seq` was requested.
+    changed_at: int | None = None  # `heard` at the first revision that has not been looked at.
+    _held: list[Message] | None = field(default_factory=list)  # None unless messages are being held.
+    _held_bytes: int = 0
+    # `CountedRoom` sets these.
+    first_seq: int = field(init=False)
+    head: int = field(init=False)
+    senders: list[str | None] = field(init=False)
 
-    def __init__(self, name: str, schedule: Callable[[Room, bool], None]) -> None:
-        super().__init__(name)
-        self.heard: int | None = None
-        self.is_subscribed = False
-        self.is_loaded = False
-        self.properties = NO_PROPERTIES
-        self.last = events.NO_MESSAGE  # The preview: the last message that is not quiet.
-        self.last_at_us = self.last_seq = 0
-        self.places: dict[RoomPosition, None] = {}
-        self.waiting: dict[RoomPosition, None] = {}  # The places that need a count.
-        self.checked_at = 0  # The moment at which `first_seq` was requested.
-        self.changed_at: int | None = None  # `heard` at the first revision that has not been looked at.
-        self._held: list[Message] | None = []  # None unless messages are being held.
-        self._held_bytes = 0
-        self._schedule = schedule
+    def __post_init__(self) -> None:
+        super().__init__(self.name)
 
     @property
     def is_deleted(self) -> bool:
@@ -329,12 +310,8 @@ class Room(CountedRoom):
             else:  # The position, the grant or a trim has overtaken this delivery.
                 place.unread += unread_among(senders[max(place.counted_after, read_before) - before :], outlet.member)
             if place.is_current:
-                comes_back = place.settings is not NO_SETTINGS and place.settings.hides(former_seq) != place.settings.hides(
-                    self.last_seq
-                )
-                outlet.offer(
-                    place,
-                    prefix if is_visible and not comes_back else None,
-                    events.unread_suffix(place.unread, place.is_capped),
-                )
+                settings = place.settings
+                comes_back = settings is not NO_SETTINGS and settings.hides(former_seq) != settings.hides(self.last_seq)
+                event = prefix if is_visible and not comes_back else None
+                outlet.offer(place, event, events.unread_suffix(place.unread, place.is_capped))
         return True

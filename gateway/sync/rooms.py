@@ -1,15 +1,14 @@
-"""The rooms and read positions that a gateway's streams share. Rules:
+"""The rooms and read positions that a gateway's streams share.
 
-1. Each is followed once, however many streams use it, and for a while after the last one, because clients reconnect.
-2. The places of all streams are bounded, and so are those of one member.
+Each is followed once, however many streams use it, and for a while after the last one, because clients reconnect.
 """
 
 import contextlib
 import math
 from collections import OrderedDict
-from collections.abc import Awaitable, Callable, Collection, Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from functools import partial
-from typing import Final, Protocol
+from typing import Final
 
 from trilogue import wire
 from trilogue.actors.net.request_strategies import retry_until
@@ -57,7 +56,7 @@ class Rooms:
         """Return a new moment (``loading``)."""
         return next(self._loader.moments)
 
-    def follow(self, member: str, stream: PositionListener) -> FollowedPositions:
+    def follow(self, member: str, stream: Outlet) -> FollowedPositions:
         """Report the member's positions to a stream until `unfollow`, beginning with a fresh read."""
         if (positions := self._members.get(member)) is None:
             positions = FollowedPositions(member, self._parts.positions, self._tasks, self._loader.moments)
@@ -68,7 +67,7 @@ class Rooms:
         positions.refresh()
         return positions
 
-    def unfollow(self, positions: FollowedPositions, stream: PositionListener) -> None:
+    def unfollow(self, positions: FollowedPositions, stream: Outlet) -> None:
         positions.streams.remove(stream)
         if not positions.streams:
             self._unused[positions] = self._clock()
@@ -125,16 +124,6 @@ class Rooms:
         await self._subscriptions.close()
 
 
-class PositionListener(Protocol):
-    """A stream, as its member's positions see it."""
-
-    def moved(self, sessions: Collection[str] | None) -> None:
-        """Handle newly loaded positions, which may differ in these sessions, or in any if None."""
-
-    def fail(self, error: TrilogueError) -> None:
-        """End the stream."""
-
-
 class FollowedPositions:
     """The `Watcher` of a member's positions. A delivery only says what has changed; `Positions` interprets the session."""
 
@@ -143,7 +132,7 @@ class FollowedPositions:
         self.heard: int | None = None
         self.known = MemberPositions()
         self.loaded_at = 0  # The moment at which `known` was requested.
-        self.streams: set[PositionListener] = set()
+        self.streams: set[Outlet] = set()
         self.places = 0  # The number of rooms in all these streams.
         self.member = member
         self._positions = positions

@@ -21,13 +21,13 @@ from collections.abc import Callable, Collection, Iterator
 from functools import partial
 from hashlib import blake2b
 from itertools import islice
-from typing import Final, NamedTuple
+from typing import Final
 
 from trilogue.actors.protocol.errors import TrilogueError
 from trilogue.client.direct.read_positions import COUNTED_MESSAGES_MAX, depth_for
 from trilogue.client.rooms import is_of_actor, is_room
 from trilogue.gateway.auth.authentication import AdmittedRequest
-from trilogue.gateway.responses import BadRequest
+from trilogue.gateway.responses import BadRequest, query_of
 from trilogue.gateway.sessions.live import LiveReader
 from trilogue.gateway.sync import events, summary
 from trilogue.gateway.sync.output import Flusher, Output
@@ -43,13 +43,6 @@ QUEUE_BYTES_MAX: Final = 256 * 1024
 SIGNALS_QUEUE_BYTES_MAX: Final = 16 * 1024
 REQUEST_ROOMS: Final = 100
 """This many joined rooms count as one request, and so do `COUNTED_MESSAGES_MAX` messages that are read for counts."""
-
-
-class StreamStart(NamedTuple):
-    """What a request says about the device's state."""
-
-    cursor: str | None  # Only a long poll has one.
-    buckets: list[int] | None  # Of the device's summary. None unless the device can send one.
 
 
 class OpeningQueue:
@@ -77,17 +70,18 @@ class OpeningQueue:
 
 
 class SyncStream:
-    """An `Outlet` and a `PositionListener`. The response must have begun. `error` says why it has ended early, if it has."""
+    """An `Outlet`. The response must have begun. `error` says why it has ended early, if it has."""
 
     def __init__(
-        self, call: AdmittedRequest, reader: LiveReader, rooms: Rooms, flusher: Flusher, turns: OpeningQueue, start: StreamStart
+        self, call: AdmittedRequest, reader: LiveReader, rooms: Rooms, flusher: Flusher, turns: OpeningQueue, system: str
     ) -> None:
-        self._cursor, self._buckets = start
-        self._hello = b""
+        self._cursor = dict(query_of(call.request)).get("cursor")  # Only a long poll has one.
+        self._buckets = summary.buckets_of(call.request.headers, system)  # None unless the device can send a summary.
+        self._hello = events.event(b"hello", {"member": call.rights.name, "system": system})
         self.member = call.rights.name
         self.depth = COUNTED_MESSAGES_MAX
         self.error: BadRequest | TrilogueError | None = None
-        self.output = Output(call, reader, flusher, is_poll=start.cursor is not None)
+        self.output = Output(call, reader, flusher, is_poll=self._cursor is not None)
         self._access = call.access
         self._reader = reader
         self._rooms = rooms
@@ -99,11 +93,10 @@ class SyncStream:
         self._opened_at = rooms.now()
         self._positions = rooms.follow(self.member, self)
 
-    async def run(self, hello: bytes) -> None:
-        self._hello = hello
+    async def run(self) -> None:
         try:
             with self._access.watching(self._access_changed):
-                self.output.add(hello)
+                self.output.add(self._hello)
                 await self._open()
                 await (self._until(lambda: False) if self._cursor is None else self._poll())
         finally:

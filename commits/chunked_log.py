@@ -261,12 +261,10 @@ def unread_log(commit: HandlerCommit) -> tuple[LogKind, bytes] | None:
 
 
 def with_index(commit: HandlerCommit, index: TimerIndex) -> HandlerCommit:
-    """Return a stored commit with the timers that its log has."""
     return commit._replace(timers=index, logs=(commit.logs or NO_LOGS)._replace(logged_timers=index))
 
 
 def with_records(commit: HandlerCommit, kind: LogKind, records: Sequence[Any]) -> HandlerCommit:
-    """Return a stored commit with all records of one of its logs."""
     if kind is LogKind.TIMERS:
         return with_index(commit, index_of(records))
     return commit._replace(logs=(commit.logs or NO_LOGS)._replace(entries=records))
@@ -281,7 +279,6 @@ def with_journal(commit: HandlerCommit, steps: Mapping[str, bytes], entries: Seq
 
 
 def without_records(commit: HandlerCommit) -> HandlerCommit:
-    """Return a stored commit as it was before its logs were read."""
     logs = commit.logs or NO_LOGS
     timers = UnreadTimers(first_due_us(commit.timers)) if logs.timers else commit.timers
     return commit._replace(timers=timers, logs=logs._replace(logged_timers=None, entries=()))

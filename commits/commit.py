@@ -131,9 +131,8 @@ class Parked(NamedTuple):
         return self.cause in (ParkCause.CHOICE, ParkCause.RECURS, ParkCause.COMPENSATION)
 
     def with_error(self, type_name: str, message: str) -> Parked:
-        return self._replace(
-            error_type=bounded(type_name, ERROR_TYPE_CHARACTERS_MAX), error_message=bounded(message, MESSAGE_CHARACTERS_MAX)
-        )
+        type_name, message = bounded(type_name, ERROR_TYPE_CHARACTERS_MAX), bounded(message, MESSAGE_CHARACTERS_MAX)
+        return self._replace(error_type=type_name, error_message=message)
 
 
 class Claim(NamedTuple):
@@ -333,9 +332,8 @@ class HandlerCommit(NamedTuple):
         """Return commit `number`, which ends the next message, a cancelled call, with this outcome."""
         seq = self.cursor + 1
         cancelled = {other: why for other, why in self.cancelled.items() if other != seq}
-        passed = self._replace(
-            cursor=seq, cancelled=cancelled, claim=None, parked=None, trail=with_skipped(self.trail, seq, seq)
-        )
+        trail = with_skipped(self.trail, seq, seq)
+        passed = self._replace(cursor=seq, cancelled=cancelled, claim=None, parked=None, trail=trail)
         return passed._replace(signals=remaining(self.signals, seq, {})).with_results(self, {seq: outcome}, number, limits)
 
     def contents_of(self, sends: Iterable[Send]) -> list[list[Any]]:
@@ -476,11 +474,9 @@ class GroupSessionNames:
         return self._here(self.all_results + plain_name(session))
 
     def kept_outcomes(self, session: str) -> str:
-        """Return the name of the session that holds the ``kept_outcomes`` of `session`."""
         return self._here(self.all_kept_outcomes + plain_name(session))
 
     def unreceived_signals(self, session: str) -> str:
-        """Return the name of the session that holds the ``bookkeeping.session_lists`` of `session`."""
         return self._here(f"{handler_sessions.STATES}{self.group}:signals/{plain_name(session)}")
 
     def sessions_of(self, kind: StoredKind, session: str) -> list[str]:

@@ -110,7 +110,6 @@ class ListedFailure(NamedTuple):
 
     @property
     def kept_bytes(self) -> int:
-        """About how much the failure takes in all."""
         return self.size_bytes + NOTE_BYTES
 
     def list_name(self, names: GroupSessionNames, shelf: Shelf) -> str:
@@ -269,9 +268,8 @@ def ended_call(
         Setting(0, cause_of_call(call, event.sender_id, event.headers)) if event.seq else setting_of_timer(event.body)
     )
     continuation = earlier or Continuation(*first, 0, 0, False, -cause or stamp_us)
-    continuation = continuation._replace(
-        failed_seq=event.seq, failed_us=now_us, has_journal=has_begun or continuation.has_journal
-    )
+    has_journal = has_begun or continuation.has_journal
+    continuation = continuation._replace(failed_seq=event.seq, failed_us=now_us, has_journal=has_journal)
     is_started = call.kind == call_messages.CALL and not call.chain and is_handler_id(event.sender_id)
     note = FailureNote(
         NoteKind.FAILED,

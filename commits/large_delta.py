@@ -229,11 +229,8 @@ class _TableMatcher:
         before, after = memoryview(self._old)[source.start : source.stop], self._view[span.start : span.stop]
         old, new = byte_delta.invariant_of(before, width), byte_delta.invariant_of(after, width)
         for found in matches_within(old, range(len(old)), new, range(len(new)), BUFFER_SEARCHES_MAX, SHIFTED_PARTS_MAX):
-            match = (
-                _of_bits(found)
-                if width == BITS
-                else (_of_codes if width < 0 else _of_integers)(found, before, after, abs(width))
-            )
+            of_numbers = _of_codes if width < 0 else _of_integers
+            match = _of_bits(found) if width == BITS else of_numbers(found, before, after, abs(width))
             if match.length >= 2 * range_bytes(match.shift):
                 yield ByteMatch(span.start + match.at, source.start + match.start, match.length, match.shift)
 
@@ -246,9 +243,8 @@ def sample_of(packed: bytes, span: range, size_bytes: int = 256) -> tuple[int, b
 def _widths_of(buffer: ColumnBuffer) -> list[int]:
     """Return the widths of the shifts that suit a buffer of this size. There is one more offset than there are items."""
     size_bytes, lengths = len(buffer.span), buffer.lengths
-    widths = [
-        one for one in WIDTHS if not size_bytes % one and not lengths.isdisjoint({size_bytes // one, size_bytes // one - 1})
-    ]
+    dividing = (one for one in WIDTHS if not size_bytes % one)
+    widths = [one for one in dividing if not lengths.isdisjoint({size_bytes // one, size_bytes // one - 1})]
     is_bitmap = size_bytes <= BITMAP_BYTES_MAX and not lengths.isdisjoint(range(8 * size_bytes - 63, 8 * size_bytes + 1))
     return [BITS] * is_bitmap + widths + [-one for one in widths]
 
@@ -266,20 +262,16 @@ def _of_integers(found: ByteMatch, old: memoryview, new: memoryview, width: int)
         return ByteMatch(0, 0, 0)
     skipped = -found.at % width
     at, start = found.at + skipped, found.start + skipped
-    amount = (
-        int.from_bytes(new[at : at + width], "little") - int.from_bytes(old[start : start + width], "little")
-    ) % 256**width
+    difference = int.from_bytes(new[at : at + width], "little") - int.from_bytes(old[start : start + width], "little")
+    amount = difference % 256**width
     return ByteMatch(at, start, (found.length - skipped) // width * width, (width, amount) if amount else ())
 
 
 def _of_codes(found: ByteMatch, old: memoryview, new: memoryview, width: int) -> ByteMatch:
     """Return the integers that a match of equal neighbours covers. It is empty unless they are only renumbered."""
     at, start, length = found.at * width, found.start * width, found.length * width
-    codes = (
-        byte_delta.codes_between(old[start : start + length], new[at : at + length], width)
-        if length >= SHIFTED_BYTES_MIN
-        else []
-    )
+    is_long = length >= SHIFTED_BYTES_MIN
+    codes = byte_delta.codes_between(old[start : start + length], new[at : at + length], width) if is_long else []
     return ByteMatch(at, start, length if codes else 0, (-width, *codes))
 
 

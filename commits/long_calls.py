@@ -65,7 +65,6 @@ class Unreceived(NamedTuple):
 
     @property
     def reason(self) -> str:
-        """Why no wait has got the signal."""
         return f"its value does not fit: {self.refusal}" if self.refusal else "the call has ended without a wait for it"
 
 
@@ -131,8 +130,6 @@ def with_taken(earlier: Taken, new: Taken, *, has_ended: bool) -> Taken:
 
 
 class FailingStep(NamedTuple):
-    """A step's last failed run."""
-
     name: str
     attempts: int  # The number of failed runs.
     error_type: str

@@ -113,9 +113,8 @@ def next_write(former: StoredState, state: State, limits: Limits) -> StateWrite 
     if isinstance(state, bytes) and 2 * delta_bytes(delta) > len(state):
         if not is_large(state, limits):
             return None
-        if delta_bytes(delta) + limits.chunk_bytes_max > len(
-            logged_root
-        ):  # For about the same price, the old chunks are freed.
+        # For about the same price, the old chunks are freed.
+        if delta_bytes(delta) + limits.chunk_bytes_max > len(logged_root):
             return snapshot(state, limits)
     changes = _changes_between(former.state, state) if has_log else None
     if changes is None:
@@ -151,7 +150,6 @@ def _copying_cost_bytes(delta: Delta, root_bytes: int) -> int:
 
 
 def snapshot(state: State, limits: Limits) -> StateWrite:
-    """Return the beginning of a new change log for `state`."""
     logged_root = _as_logged(references.root_of(state))
     changes: Iterable[Change] = [(ROOT, [logged_root])]
     size_bytes = len(logged_root)

@@ -140,7 +140,6 @@ class TimerIndex(Timers):
         return str(self._by_turn.get(self._by_turn.keys[0]))
 
     def place_for(self, name: str, *, keeps_place: bool) -> int:
-        """Return the place of a timer that is set now."""
         former: PlacedTimer | None = self.by_name.get(name) if keeps_place else None
         return self._next_place if former is None else former.place
 

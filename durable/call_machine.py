@@ -103,7 +103,6 @@ class OpenWait:
 
     @property
     def signal_names(self) -> Collection[str]:
-        """The names of the signals that it takes."""
         return () if self.is_sleep else dict.fromkeys((self.name, *self.former))
 
 
@@ -253,7 +252,6 @@ class CallMachine:
             self._own_waits.timed_out.setdefault((self.seq, name), {*self._own_waits.taken})
 
     def wait_ended(self, wait: OpenWait) -> None:
-        """Close a wait that has its outcome, or was cancelled."""
         self._enter(CallInput.WAIT_ENDED)
         waits = self._own_waits
         del waits.open[wait]
@@ -265,9 +263,8 @@ class CallMachine:
 
     def _next_signal(self, wait: OpenWait) -> CallSignal | None:
         signals = () if wait.is_sleep else self._own_waits.signals
-        return next(
-            (one for one in signals if one.seq == self.seq and (one.name == wait.name or one.name in wait.former)), None
-        )
+        own = (one for one in signals if one.seq == self.seq and (one.name == wait.name or one.name in wait.former))
+        return next(own, None)
 
     def offer(self, wait: OpenWait) -> CallSignal | None:
         """Return the signal that the wait may take now (*signal order*)."""
@@ -299,18 +296,3 @@ class CallMachine:
         seen = sum(one.seq == self.seq for one in waits.signals)
         waits.suspension = Suspension(now_us, due_us, seen, sleeps[:LISTED_NAMES_MAX], [*waits.by_name][:LISTED_NAMES_MAX])
         return True
-
-    def validate(self) -> None:
-        """Raise `InvariantBroken` if the state is inconsistent. This visits every wait, so only tests call it."""
-        waits = self.waits or _Waits()
-        named = [one for rivals in waits.by_name.values() for one in rivals]
-        require({*named} == {one for one in waits.open if not one.is_sleep}, "each open wait for a signal is under its name")
-        require(all(one.is_due and one in waits.open for one in waits.overdue), "an overdue wait is open and due")
-        require(len({one.token for one in waits.signals}) == len(waits.signals), "no signal is listed twice")
-        require(all(one.name == STOP or one.token not in waits.taken for one in waits.signals), "a taken signal is gone")
-        require((waits.suspension is not None) == (self.phase is _SUSPENDED), "exactly a suspended call has a suspension")
-        require(self.phase is not RUNNING or stop_of(self.seq) not in waits.signals, "a stored stop is due or delivered")
-        require(self.phase is not RUNNING or not waits.stop_seq, "a call that knows of its stop begins no other event")
-        if self.task is not None:
-            require((self.task.stage is ENDED) == self.is_over, "a task's stages end with its call")
-            self.task.validate()

@@ -147,7 +147,6 @@ def is_own_class(cls: type, kind: type) -> bool:
 
 
 def lost_text(cls: type, name: str) -> str:
-    """Describe an attribute of an instance that is not stored."""
     if name in getattr(cls, "__pydantic_fields__", ()):
         advice = "remove that, and keep a secret in a SecretStr"
         return f"{cls.__name__}.{name} has exclude=True, so its value would be lost after the call: {advice}"
@@ -161,7 +160,6 @@ def lost_text(cls: type, name: str) -> str:
 
 
 def shared_text(cls: type, name: str) -> str:
-    """Describe an attribute of a class that is changed."""
     return (
         f"{cls.__name__}.{name} is a class attribute, so its changes are not stored, and all instances in a worker share them: "
         "declare it as a field with a type hint and a default, or as a ClassVar if that is intended"
@@ -248,7 +246,6 @@ def _shared_names(cls: Any, is_own: bool) -> list[str]:
 
 
 def _own_bases(cls: type) -> list[type]:
-    """Return the class and its bases, without those of Python and pydantic."""
     return [one for one in cls.__mro__ if one.__module__.partition(".")[0] not in ("builtins", "typing", "abc", "pydantic")]
 
 
@@ -455,9 +452,8 @@ class StateWatch:
         classes = declared_classes(kind)
         self.kind = kind
         self.shared = SharedAttributes(kind, classes)
-        self.has_initializers = any(
-            hasattr(cls, "__post_init__") or getattr(cls, "__pydantic_post_init__", None) for cls in classes
-        )
+        hooks = (hasattr(cls, "__post_init__") or getattr(cls, "__pydantic_post_init__", None) for cls in classes)
+        self.has_initializers = any(hooks)
         self.is_needed = self.has_initializers or bool(self.shared)
 
     def call(self) -> CallWatch:

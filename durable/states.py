@@ -201,9 +201,8 @@ class StateCodec:
         if isinstance(packed, bytes):
             return loads_like(self._kind, self._loaded, packed, trial) and not trial.has_attributes
         trial.pack_root = Separator(packed).pack
-        return (
-            loads_like(self._kind, self._loaded, packed.root, trial, Attacher(packed, trial.items)) and not trial.has_attributes
-        )
+        is_alike = loads_like(self._kind, self._loaded, packed.root, trial, Attacher(packed, trial.items))
+        return is_alike and not trial.has_attributes
 
     def _views_by_path(self) -> dict[Any, Any]:
         """Return where the collections were when the state was loaded. Few calls need that, so a second load finds it out."""

@@ -121,8 +121,6 @@ NEEDS: Final[Mapping[TaskStage, StageNeeds]] = {
 
 
 class QueueState(IntEnum):
-    """Where one wait in a queue is."""
-
     WAITING = auto()
     HAS_TURN = auto()  # Or it was cancelled. Either way, its code runs next.
     WITHDRAWN = auto()  # The leaving worker has cancelled it.
@@ -299,7 +297,6 @@ class TaskMachine:
         return self.paused
 
     def resume_timeouts(self) -> Collection[Any]:
-        """Return the timeouts that were paused."""
         paused, self.paused = self.paused, ()
         return paused
 
@@ -312,12 +309,10 @@ class TaskMachine:
 
     @property
     def is_before_work(self) -> bool:
-        """Whether none of its running steps has begun its work."""
         return len(self.steps) <= self._steps_before_work + self._left_steps
 
     @property
     def may_hand_over(self) -> bool:
-        """Whether a *hand-over* ends the call now."""
         return self.departure is Departure.DUE and self.is_before_work
 
     def record_requests(self, requests: int) -> bool:
@@ -338,22 +333,3 @@ class TaskMachine:
         """Return the deaths that the call's claim counts, or 0 after the first time."""
         deaths, self._deaths = self._deaths, 0
         return deaths
-
-    def validate(self) -> None:
-        """Raise `InvariantBroken` if the state is inconsistent. This visits every wait, so only tests call it."""
-        stage, queue = self.stage, self.queue
-        require(self._queued_steps == sum(one.depth for one in queue), "the queued steps are those around the waits")
-        require(self._steps_before_work == sum(one.precedes_step for one in queue), "each unbegun step has its wait")
-        require(self._turns == sum(one.state is QueueState.HAS_TURN for one in queue), "each turn has its wait")
-        require(0 <= self._own_class_waits <= self.waits, "a wait ends once")
-        require(self.departure is Departure.DUE or not self._left_steps, "a call with a step that was left is due to leave")
-        require({*self.paused} <= {one for some in self.sleepers.values() for one in some}, "a paused timeout has a sleeper")
-        if stage < WORKING:
-            require(not (self.has_begun or self.steps or self.waits or queue or self.uses), "nothing precedes the beginning")
-        elif stage is not ENDED:
-            require(self.has_begun, "a call works only after its beginning")
-            require(self.is_queued == (bool(queue) and self._queued_steps >= len(self.steps)), "it is queued if its steps are")
-            expected = _ACTIVITIES[self._activity()]
-            require(
-                stage is expected or (stage, expected) == (TaskStage.LENDING, TaskStage.QUEUED), "its stage is its activity"
-            )

@@ -76,7 +76,6 @@ class CompletionOrder:
 
     @property
     def has_elapsed_timeout(self) -> bool:
-        """Whether a timeout is due in real time."""
         return any(one.rank is None and one.has_elapsed and not one.is_cancelled() for one in self._held)
 
     def next(self, skips_sleeps: bool) -> Held | None:
@@ -210,7 +209,6 @@ class WorkerLoop(asyncio.SelectorEventLoop):
             await turn
 
     async def idle(self) -> None:
-        """Wait until nothing else is ready to run."""
         self._idle_selector.idle_waiters.append(waiter := self.create_future())
         await waiter
 
@@ -227,7 +225,6 @@ class WorkerLoop(asyncio.SelectorEventLoop):
 
     @property
     def deadline_us(self) -> float:
-        """The virtual time at which the handlers' next timeout expires."""
         for timeout in self._attempt_timeouts:  # The workers settle after each deadline, which is slow.
             timeout.drop_idle_timer()
         self._prune()
@@ -339,12 +336,10 @@ class WorkerLoop(asyncio.SelectorEventLoop):
 
 
 def _only_relays(frame: FrameType) -> bool:
-    """Whether the frame sets a timer on behalf of its caller."""
     return frame.f_globals.get("__package__") == "asyncio" or frame.f_globals.get("__name__") in _RELAYING_MODULES
 
 
 def _belongs_to_handler(module: str) -> bool:
-    """Whether a timer that `module` sets belongs to a handler, to a step, or to the timeout of an attempt."""
     if module.startswith(_HANDLER_MODULES):
         return True
     # `module` is that of the loop's thread if a task's coroutine is `asyncio.sleep` itself. Such a timer counts as a handler's.

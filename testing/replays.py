@@ -1,8 +1,8 @@
 """Replays calls that no crash and no wait would replay, to find what differs between their attempts.
 
 A call with a journal is replayed before the commit that ends it, and before the first that suspends it. That commit waits. The
-replay is a trial (``trials``) of the commit before, as after a crash: it runs no step, and changes nothing. Only a difference
-counts. The call continues as it would in production, and the test gets the reason.
+replay is a trial (``reading_host``) of the commit before, as after a crash: it runs no step, and changes nothing. Only a
+difference counts. The call continues as it would in production, and the test gets the reason.
 """
 
 import asyncio
@@ -16,7 +16,7 @@ from trilogue.client.commit_io.partition_io import PartitionAccess
 from trilogue.commits.chunked_log import unread_log
 from trilogue.commits.commit import NO_LOGS, GroupSessionNames, HandlerCommit, Parked
 from trilogue.durable.handlers.resources import Resources
-from trilogue.durable.management.trials import ReplayTrial, StoredWork
+from trilogue.durable.management.reading_host import ReplayTrial, StoredWork
 from trilogue.durable.replay.journal import Kind
 from trilogue.durable.replay.recorder import journal_of
 from trilogue.durable.retries import Difference
@@ -65,8 +65,8 @@ class Replays:
                 self.differences.pop(key, None)  # The test has accepted a difference.
                 return
             parked = await _without_sleeping(trial := ReplayTrial(access, work, resources))
-            if parked is not None and isinstance(trial.error, Difference):
-                reason = f"{trial.error.summary}. What may differ between attempts belongs inside a step. "
+            if parked is not None and isinstance(error := trial.call.error, Difference):
+                reason = f"{error.summary}. What may differ between attempts belongs inside a step. "
                 self.differences[key] = Failure(*key, 0, False, f"{reason}{_ADVICE}.")
                 self.on_difference(self.differences[key])
 

@@ -55,7 +55,6 @@ def use_virtual_clock(permits: Permits, settings: LimitSettings, known: dict[str
 
 
 def count_grants(permits: Permits) -> int:
-    """Return how many permits and uses the table has granted to a worker."""
     return sum(uses._received for uses in permits._named.values()) + sum(one.received for one in permits._by_name.values())
 
 

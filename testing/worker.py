@@ -138,8 +138,6 @@ class ProbedWorker(HandlerWorker):
 
 
 class _ProbedOutcomes(CallOutcomes):
-    """Times out awaited calls by the virtual clock."""
-
     def __init__(self, parts: ClientParts, tasks: Tasks, seen: Observations) -> None:
         super().__init__(parts, tasks)
         self._seen = seen
@@ -195,9 +193,8 @@ class _ProbedSteps(StepWork):
 
     async def run_step(self, handled: HandledSession, step: StepRun, function: Callable[[], Any]) -> Any:
         self.partition._pass("before_step", handled.session, step.name)
-        result = await self.partition._loop.in_turn(
-            f"step {handled.session} {step.name}", super().run_step(handled, step, function)
-        )
+        work = super().run_step(handled, step, function)
+        result = await self.partition._loop.in_turn(f"step {handled.session} {step.name}", work)
         self.partition._pass("after_step", handled.session, step.name)
         return result
 
@@ -264,14 +261,9 @@ class ProbedPartition(_PartitionWorker):
     @property
     def waits_for_handlers(self) -> bool:
         dispatcher = self._dispatcher
-        if (
-            self._has_ended
-            or self._is_scheduled
-            or self._later_calls
-            or not self._has_retried
-            or not dispatcher.progress.has_seen(0)
-            or dispatcher.progress.due_us <= self.now_us()
-        ):
+        if self._has_ended or self._is_scheduled or self._later_calls or not self._has_retried:
+            return False
+        if not dispatcher.progress.has_seen(0) or dispatcher.progress.due_us <= self.now_us():
             return False
         return not any(handled.is_blocked for handled in dispatcher.busy.values())
 
@@ -298,7 +290,6 @@ class ProbedPartition(_PartitionWorker):
 
     @property
     def awaited(self) -> list[tuple[str, str]]:
-        """Each session that awaits a call, with the called session."""
         return [*self._callees]
 
     def suspend_calls(self) -> bool:
@@ -348,7 +339,6 @@ class ProbedPartition(_PartitionWorker):
         self._schedule()
 
     async def review_failures(self) -> None:
-        """Free the expired failures, if that is due by the virtual clock."""
         if self.now_us() >= self._reviewed_us + 1000 * FixedLimits.failures_review_ms:
             self._reviewed_us = self.now_us()
             with contextlib.suppress(ClientClosed):  # The worker has crashed or stopped meanwhile.
@@ -359,7 +349,6 @@ class ProbedPartition(_PartitionWorker):
         super().warn(key, text)
 
     def describe_work(self) -> list[str]:
-        """Return a line for each busy session, with the stack at which its handler waits."""
         stacks = {handled: stack_of(one.task) + _failing(one.call) for handled, one in [*self._calls._table.running.items()]}
         return [
             f"{self._names.group}: session {handled.session!r} "

@@ -77,8 +77,6 @@ class _Start:
 
 
 class WorkerRunner:
-    """Runs one worker for each app, and replaces it after a crash."""
-
     def __init__(
         self, loop: WorkerLoop, clock: VirtualClock, new_client: Callable[..., Client], timeout_s: float, limits: Limits
     ) -> None:
@@ -108,9 +106,8 @@ class WorkerRunner:
         """
         await self.stop(group.name)
         ready, earlier_errors = self._loop.create_future(), len(self.errors)
-        task = self._running[group.name] = self._tasks.spawn(
-            self._keep_running(group, resources, ready), f"the worker of {group.name}"
-        )
+        running = self._keep_running(group, resources, ready)
+        task = self._running[group.name] = self._tasks.spawn(running, f"the worker of {group.name}")
         self._starts[group.name] = _Start(ready, self._loop.time())
         try:
             await asyncio.wait([ready, task], return_when=asyncio.FIRST_COMPLETED)
@@ -157,9 +154,8 @@ class WorkerRunner:
     async def _keep_running(self, group: Group, resources: Resources, ready: asyncio.Future[None]) -> None:
         try:
             while True:
-                worker = self._workers[group.name] = ProbedWorker(
-                    group, self._new_client(limits=self._limits), self.seen, resources
-                )
+                client = self._new_client(limits=self._limits)
+                worker = self._workers[group.name] = ProbedWorker(group, client, self.seen, resources)
                 with contextlib.suppress(Crashed):
                     async with worker.client:
                         await worker.run(lambda: None if ready.done() else ready.set_result(None))
@@ -179,7 +175,6 @@ class WorkerRunner:
             raise HandlerFailed("\n".join(self.errors))
 
     async def failures(self) -> list[Failure]:
-        """Return the sessions that are parked or wait for a retry, or whose call's replay has differed."""
         parked = {key: Failure(*key, one.attempts, not one.retry_us, one.reason) for key, one in self.seen.parked.items()}
         return sorted((self.seen.replays.differences | parked).values())
 
@@ -297,9 +292,8 @@ class WorkerRunner:
         """Let the ready handlers run, and return whether they have left the workers nothing to do."""
         before = self.seen.effects, *map(count_grants, self._permits())
         await self._loop.idle()  # A grant can arrive as this ends, before the handler that it wakes has run.
-        return before == (self.seen.effects, *map(count_grants, self._permits())) and self._all(
-            lambda one: one.waits_for_handlers
-        )
+        is_unchanged = before == (self.seen.effects, *map(count_grants, self._permits()))
+        return is_unchanged and self._all(lambda one: one.waits_for_handlers)
 
     # ------------------------------------------------------------------ settling
 
@@ -334,13 +328,8 @@ class WorkerRunner:
                         continue
                     if seen.limits_wait_for_clock and any(one.lend_permits() for one in self._partitions()):
                         continue
-                    if (
-                        has_waits
-                        and self._loop.is_undisturbed
-                        and not self._holds_work
-                        and self._all(lambda one: one.only_waits)
-                        and not awaits_table(self._permits())
-                    ):
+                    is_calm = has_waits and self._loop.is_undisturbed and not self._holds_work
+                    if is_calm and self._all(lambda one: one.only_waits) and not awaits_table(self._permits()):
                         return
                 poll_s = POLL_S  # Poll more often, because a handler does not signal progress when it begins to sleep.
             with contextlib.suppress(TimeoutError):

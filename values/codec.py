@@ -50,7 +50,6 @@ class ValueCodec:
         return self.decode(data, mark, memory or Memory())
 
     def split(self, packed: bytes, ext_hook: Callable[[int, bytes], Any] = msgpack.ExtType) -> tuple[Any, Mark]:
-        """Return the data and the type annotation of a serialized value, or raise `BadValue`."""
         try:
             return split(packed, ext_hook)
         except (ValueError, TypeError, zlib.error, msgpack.UnpackException) as error:

@@ -66,9 +66,8 @@ def _is_expected(cls: type, hint: Hint, package: str) -> bool:
     """Whether the decoder may instantiate `cls` from untrusted data. The risk is that this runs the class's code."""
     if _is_own(cls.__module__, package) or cls in SCALARS or arrays.is_numpy(cls):
         return True
-    return any(
-        issubclass(cls, one) for one in hint.by_class if one.__module__.partition(".")[0] not in ("builtins", "collections")
-    )
+    own_classes = (one for one in hint.by_class if one.__module__.partition(".")[0] not in ("builtins", "collections"))
+    return any(issubclass(cls, one) for one in own_classes)
 
 
 class Decoder:
@@ -121,11 +120,10 @@ class Decoder:
         if (hint.durable or detail) and (found := _durable_option(data, tag, detail, hint)) is not None:
             return self._collection(data, detail, marks, found)
         try:
-            cls = (
-                (hint.implied.get(type(data)) or _enum_for(detail, hint))
-                if tag is None
-                else self._class(tag, hint, data, detail)
-            )
+            if tag is None:
+                cls = hint.implied.get(type(data)) or _enum_for(detail, hint)
+            else:
+                cls = self._class(tag, hint, data, detail)
         except BadValue:
             if not _declares_only_base(hint, type(data)):
                 raise

@@ -585,7 +585,6 @@ class Encoder:
 
 
 def _base_value(value: Any, base: Any) -> Any:
-    """Return an instance of a subclass of a primitive type as that type, without running the subclass's code."""
     return base.__getnewargs__(value)[0]
 
 

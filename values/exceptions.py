@@ -200,7 +200,6 @@ def printable_subclass(bases: tuple[Any, ...], text: Callable[[Any], str], reduc
 
 
 def args_of(error: BaseException) -> tuple[Any, ...]:
-    """Return an exception's arguments, even if its class has given the name `args` to something else."""
     return tuple(vars(BaseException)["args"].__get__(error))
 
 

@@ -51,7 +51,6 @@ class UnknownJsonFields:
         self._found: dict[tuple[int, int], str | None] = {}  # Without it, nested unions would take exponential time.
 
     def first(self, data: Any, schema: Any) -> str | None:
-        """Return the first declared key that the schema lacks, or None."""
         if type(data) not in (dict, list):
             return None
         schema = self._resolved(schema)
@@ -85,9 +84,8 @@ class UnknownJsonFields:
             return True
         fields = schema.get("properties", {})
         constants = {key: one["const"] for key, one in fields.items() if type(one) is dict and "const" in one}
-        return all(key in data for key in schema.get("required", ())) and all(
-            data.get(key, one) == one for key, one in constants.items()
-        )
+        has_required = all(key in data for key in schema.get("required", ()))
+        return has_required and all(data.get(key, one) == one for key, one in constants.items())
 
     def _resolved(self, schema: Any) -> Schema:
         while type(schema) is dict and "$ref" in schema:

@@ -179,7 +179,6 @@ def over_limit_text(what: str, size_bytes: int) -> str:
 
 
 def pack_exact(data: Any) -> bytes:
-    """Pack built-in types, but not their subclasses."""
     if type(data) is bytes and len(data) >= LARGE_BYTES_MIN:
         return BIN32 + len(data).to_bytes(4) + data
     packed: bytes = msgpack.Packer(strict_types=True, buf_size=256).pack(data)

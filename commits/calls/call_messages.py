@@ -102,9 +102,8 @@ _WITH_CAUSE: Final = bytes(_pack([0] * (CALL_ITEMS_MIN + 1))[:1])
 
 
 def pack_call(kind: int, method: str, arguments: Arguments, is_json: bool = False, detail: Any = None, cause: int = 0) -> bytes:
-    body: bytes = _pack(
-        (kind, method, arguments, is_json, detail, cause) if cause else (kind, method, arguments, is_json, detail)
-    )
+    fields = (kind, method, arguments, is_json, detail, cause) if cause else (kind, method, arguments, is_json, detail)
+    body: bytes = _pack(fields)
     return body
 
 
@@ -159,9 +158,8 @@ def session_of(class_name: str, actor_id: object) -> str:
         elif isinstance(actor_id, Integral) and not isinstance(actor_id, bool) and abs(int(actor_id)) < _ID_MAX:
             actor_id = str(int(actor_id))
         else:
-            raise InvalidSession(
-                f"an actor's id must be a str, an int or a UUID, not this {type(actor_id).__name__}: pass str(id)"
-            )
+            text = f"an actor's id must be a str, an int or a UUID, not this {type(actor_id).__name__}"
+            raise InvalidSession(f"{text}: pass str(id)")
     if not actor_id:
         raise InvalidSession(f"the id of an actor of {class_name} is empty: give it at least one character")
     return check_session("/".join((class_name, actor_id)))

@@ -43,7 +43,6 @@ class ValueRef(NamedTuple):
     size_bytes: int
 
     def packed(self) -> bytes:
-        """Return the stored form, which has `REF_BYTES`."""
         return self.digest + self.size_bytes.to_bytes(REF_BYTES - DIGEST_BYTES)
 
 
@@ -121,7 +120,6 @@ def ref_of_body(body: bytes) -> ValueRef | None:
 
 
 def with_arguments(call: CallMessage, value: bytes) -> CallMessage:
-    """Return the whole call, given the value to which it refers."""
     return call._replace(arguments=msgpack.unpackb(value))
 
 

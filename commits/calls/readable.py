@@ -100,7 +100,6 @@ def continuation_in(message: Message) -> Continuation | None:
 
 
 def continuation_text(message: Message) -> str:
-    """Say which call a message continues, or return "" if it is no continuation."""
     if (continuation := continuation_in(message)) is None:
         return ""
     return f"continues call {continuation.failed_seq}" if continuation.failed_seq else "continues a scheduled call"

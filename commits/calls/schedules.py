@@ -157,7 +157,6 @@ class Schedule(NamedTuple):
         return self.every_us > 0 or bool(self.cron)
 
     def first_us(self, stored_at_us: int) -> int | None:
-        """Return the first due time, or None if there is none."""
         if self.at_us != UNSET:
             return self.at_us
         return stored_at_us + self.after_us if self.after_us != UNSET else self.next_us(stored_at_us, stored_at_us)

@@ -249,11 +249,9 @@ class TrilogueSaver(BaseCheckpointSaver[int]):
 
     def get_next_version(self, current: Any, channel: None = None) -> Any:
         """Return the next channel version. It is text if `current` is text, as in a thread that came from another saver."""
-        return (
-            checkpoint_entries.next_text_version(current)
-            if isinstance(current, str)
-            else super().get_next_version(current, channel)
-        )
+        if isinstance(current, str):
+            return checkpoint_entries.next_text_version(current)
+        return super().get_next_version(current, channel)
 
     async def _after_queued_writes[Result](self, work: Work[Result]) -> Result:
         await let_queued_writes_start()
@@ -345,11 +343,8 @@ class TrilogueSaver(BaseCheckpointSaver[int]):
         client: Client,
     ) -> Iterator[CheckpointTuple]:
         config = config or {}
-        thread_id, wanted, below = (
-            _place(config).thread_id,
-            get_checkpoint_id(config),
-            get_checkpoint_id(before) if before else None,
-        )
+        thread_id, wanted = _place(config).thread_id, get_checkpoint_id(config)
+        below = get_checkpoint_id(before) if before else None
         thread = self._thread(client, thread_id)
 
         async def matching(records: Records) -> Sequence[CheckpointEntry]:

@@ -73,7 +73,6 @@ class StreamedCall:
         self._requests = 0  # Those that have failed, including the client's own retries.
 
     async def respond(self) -> ModelResponse:
-        """Request the response, and emit its text."""
         if self._streams and (response := await self._streamed()) is not None:
             return response
         response = await self._model.get_response(*self._arguments, **self._options)
@@ -204,7 +203,6 @@ class _Stream:
     # ------------------------------------------------------------------ below the SDK's events
 
     async def server_events(self, source: AsyncStream[Any]) -> AsyncIterator[Any]:
-        """Pass on the server-sent events that OpenAI's client reads."""
         retries = source.response.request.headers.get("x-stainless-retry-count", "")
         self.requests = 1 + (int(retries) if retries.isdecimal() else 0)
         self.retries_max = source._client.max_retries
@@ -384,9 +382,8 @@ def _loaded(record: dict[str, Any], *, counted_failures: int) -> ModelResponse:
 
 def _completion_of(response: ModelResponse) -> ResponseCompletedEvent:
     usage = response.usage
-    totals = ResponseUsage.model_construct(
-        **{one: getattr(usage, one) for one in ResponseUsage.model_fields if hasattr(usage, one)}
-    )
+    counts = {one: getattr(usage, one) for one in ResponseUsage.model_fields if hasattr(usage, one)}
+    totals = ResponseUsage.model_construct(**counts)
     _attach_normalized_usage(totals, usage)
     whole = _unvalidated(Response, id=response.response_id or "")
     whole.output = response.output

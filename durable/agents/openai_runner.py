@@ -71,13 +71,11 @@ _TRIPWIRES: Final = (
 
 
 def details_of(agent: Agent[Any], options: dict[str, Any]) -> str:
-    """Describe the run's instructions and context."""
     context = options.get("context")
     return text_of([agent.instructions, context.context if isinstance(context, RunContextWrapper) else context])
 
 
 def setup_of(agent: Agent[Any], options: dict[str, Any]) -> str:
-    """Describe what else decides the run's answers."""
     config = options.get("run_config")
     fields = config if isinstance(config, dict) else getattr(config, "__dict__", {})
     provider = fields.get("model_provider")
@@ -357,9 +355,8 @@ def _durable_config(input: Any, options: dict[str, Any]) -> tuple[RunConfig, boo
         raise Mistake(UsageError("a durable run cannot continue a RunState: ask for approval in the tool, with ctx.receive"))
     for option in ("sandbox", "input_queue"):
         if getattr(config, option) is not None:
-            raise Mistake(
-                UsageError(f"a durable run cannot have RunConfig.{option}, because a replay could not repeat its work")
-            )
+            text = f"a durable run cannot have RunConfig.{option}, because a replay could not repeat its work"
+            raise Mistake(UsageError(text))
     config = copy.copy(config)
     config.model = in_steps(config.model)
     if not isinstance(config.model_provider, StepProvider):

@@ -79,8 +79,6 @@ class RunInputs(NamedTuple):
 
 @dataclass(eq=False)
 class RunClaim:
-    """One run's claim to an id."""
-
     ids: RunIds
     own: RunId  # The id that it gets if it is new.
     traits: RunTraits
@@ -169,7 +167,6 @@ class Mistake(BaseException):
 
 
 async def result_of(returned: Any) -> Any:
-    """Await the value if that is possible."""
     return await returned if inspect.isawaitable(returned) else returned
 
 

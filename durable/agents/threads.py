@@ -66,15 +66,11 @@ class AppendKey(NamedTuple):
 
 
 class RecordSpan(NamedTuple):
-    """The seqs of a record's first and last message."""
-
     first: int
     last: int
 
 
 class RecordPart(NamedTuple):
-    """One of the messages into which a record is split."""
-
     record_id: str
     writer: str
     mark: str
@@ -280,7 +276,6 @@ def new_id() -> str:
 
 
 async def run_on[Result](client: Client | SyncClient, work: Callable[[Client], Coroutine[Any, Any, Result]]) -> Result:
-    """Run `work` in the client's event loop."""
     if isinstance(client, SyncClient):
         return await sync.with_client_async(client, work)
     return await work(client)
@@ -288,8 +283,6 @@ async def run_on[Result](client: Client | SyncClient, work: Callable[[Client], C
 
 @dataclass
 class _Progress:
-    """What one attempt has done with a thread."""
-
     counts: Counter[str] = field(default_factory=Counter)
     n: int | None = None  # The last message number that it has recorded.
     read_attempt: int = 0  # The attempt that recorded its last read.
@@ -347,9 +340,8 @@ class SteppedThread:
         return await run_on(self._client, lambda client: self._thread(client).read_at(seq, take))
 
     async def _append(self, value: object, view: View, replaces: bool, key: AppendKey | None) -> int:
-        return (
-            await run_on(self._client, lambda client: self._thread(client).append(value, view, replaces=replaces, key=key))
-        ).n
+        stored = await run_on(self._client, lambda client: self._thread(client).append(value, view, replaces=replaces, key=key))
+        return stored.n
 
     def _progress_in(self, ctx: Context) -> _Progress:
         steps: Steps = ctx._call.steps()

@@ -62,13 +62,8 @@ class Checkpoint(NamedTuple):
     def merged(self, own: Checkpoint, shares: int, number: int) -> Checkpoint:
         """Return the successor of this checkpoint, which has `number`, with the progress `own` for these shares."""
         others = ALL_SHARES & ~shares
-        parts = [
-            *(
-                part._replace(shares=pack_shares(unpack_shares(part.shares) & others))
-                for part in self.parts_for(others, number)
-            ),
-            CheckpointPart(pack_shares(shares), number + 1, own.frame, own.span, own.patterns, own.fired_before_us),
-        ]
+        parts = [one._replace(shares=pack_shares(unpack_shares(one.shares) & others)) for one in self.parts_for(others, number)]
+        parts.append(CheckpointPart(pack_shares(shares), number + 1, own.frame, own.span, own.patterns, own.fired_before_us))
         busy = {session: seq for session, seq in self.busy.items() if others >> share_of(session) & 1}
         return Checkpoint(
             min(part.frame for part in parts),

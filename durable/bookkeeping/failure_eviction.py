@@ -77,11 +77,6 @@ class _List(NamedTuple):
         return stored_failures.shelf_of(self.names, self.bounds.session)
 
 
-async def budget_bytes(access: PartitionAccess) -> int:
-    """Return the *budget* of the failed calls, or 0 if there is no limit."""
-    return (policy_in(await access.links.ask(access.log, dict, wire.Status())).keep_bytes + 1) // 2
-
-
 def even_share(sizes: Sequence[int], room: int) -> int:
     """Return the most that each may keep, so that all fit into `room`."""
     for at, size in enumerate(sorted(sizes)):
@@ -109,10 +104,8 @@ class FailureMeter:
         for names, (name, first_seq, last_seq) in lists:
             after, size_bytes = self._counted.get(name, (0, 0))
             entries = await entries_in(access, SeqRange(name, max(after, first_seq - 1), last_seq))
-            counted[name] = (
-                last_seq,
-                size_bytes + sum(one.failure.kept_bytes for one in entries if names.has(one.failure.session)),
-            )
+            size_bytes += sum(one.failure.kept_bytes for one in entries if names.has(one.failure.session))
+            counted[name] = last_seq, size_bytes
         self._counted = counted
         return await self._cut(access, group, lists, budget) if sum(size for _, size in counted.values()) > budget else []
 
@@ -144,9 +137,8 @@ def _last_beyond(entries: Sequence[ListEntry], share: int) -> int:
 async def _kept_entries(access: PartitionAccess, listed: _List) -> list[ListEntry]:
     """Count only the failures whose notes exist, or may yet be written."""
     names, (name, first_seq, last_seq) = listed
-    entries = [
-        one for one in await entries_in(access, SeqRange(name, first_seq - 1, last_seq)) if names.has(one.failure.session)
-    ]
+    entries = await entries_in(access, SeqRange(name, first_seq - 1, last_seq))
+    entries = [one for one in entries if names.has(one.failure.session)]
     actors = {one.failure.session: ActorFailures(one.failure.session) for one in entries}
     await kept_failures.read_failures(access, names, [*actors.values()])
     since_us = await kept_failures.log_time_us(access, names) - PUBLISHED_WITHIN_US
@@ -166,8 +158,6 @@ def _bounds_of(shelf: Shelf, limits: Limits) -> tuple[int, float]:
 
 @dataclass
 class _Growth:
-    """What a worker has added to a list since it last checked that."""
-
     failures: int = 0
     size_bytes: int = 0
 
@@ -178,8 +168,6 @@ class _Growth:
 
 @dataclass
 class _Partition:
-    """What a worker knows of the failed calls in one log."""
-
     meter: FailureMeter = field(default_factory=FailureMeter)
     budget_bytes: int = 0
     budget_read_s: float = -math.inf
@@ -223,12 +211,10 @@ class FloodGuard:
                 await self._evict_under(access, names, shelf, all_lists(names, shelf))
 
     async def fit_budget(self, access: PartitionAccess, names: GroupSessionNames) -> None:
-        """Apply ``failure_eviction`` to the group's lists in one partition."""
         async with self._evicting:
             await self._fit_budget(access, names)
 
     async def record(self, access: PartitionAccess, names: GroupSessionNames) -> None:
-        """Record the evicted errors that were still open."""
         calls, self._unrecorded = self._unrecorded, 0
         try:
             if calls:
@@ -238,10 +224,11 @@ class FloodGuard:
             raise
 
     async def _budget_bytes(self, access: PartitionAccess) -> int:
+        """Return the *budget* of the failed calls, or 0 if there is no limit."""
         partition, now_s = self._partitions[access.log], asyncio.get_running_loop().time()
         if now_s > partition.budget_read_s + BUDGET_KNOWN_S:
             partition.budget_read_s = now_s
-            partition.budget_bytes = await budget_bytes(access)
+            partition.budget_bytes = (policy_in(await access.links.ask(access.log, dict, wire.Status())).keep_bytes + 1) // 2
         return partition.budget_bytes
 
     async def _fit_budget(self, access: PartitionAccess, names: GroupSessionNames) -> None:
@@ -277,7 +264,6 @@ class FloodGuard:
 
 
 async def _last_excess(access: PartitionAccess, shelf: Shelf, bounds: SessionBounds) -> int:
-    """Return the seq up to which a list exceeds its bounds."""
     name, first_seq, last_seq = bounds
     failures_max, room_bytes = _bounds_of(shelf, access.limits)
     after = max(first_seq - 1, last_seq - failures_max)
@@ -310,8 +296,6 @@ async def _published(access: PartitionAccess, names: GroupSessionNames, entries:
 
 
 class _End(NamedTuple):
-    """The newest failure that an actor loses."""
-
     seq: int
     failed_us: int
 
@@ -326,9 +310,8 @@ async def _drop(
 ) -> int:
     """Drop these failures, and return how many open errors that has taken."""
     ends = {one.session: _End(one.seq, one.failed_us) for one in failures}
-    return sum(
-        [await _drop_upto(access, names, shelf, dict(page)) for page in batched(ends.items(), PAGE_ACTORS, strict=False)]
-    )
+    pages = batched(ends.items(), PAGE_ACTORS, strict=False)
+    return sum([await _drop_upto(access, names, shelf, dict(page)) for page in pages])
 
 
 async def _drop_upto(access: PartitionAccess, names: GroupSessionNames, shelf: Shelf, ends: Mapping[str, _End]) -> int:

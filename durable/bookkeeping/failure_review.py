@@ -84,7 +84,6 @@ async def _unattended_before(access: PartitionAccess, names: GroupSessionNames, 
 
 
 async def _awaiting_continuations(access: PartitionAccess, names: GroupSessionNames, sessions: set[str]) -> set[str]:
-    """Return the actors that have yet to reach a resumed call."""
     heads, commits = await access.heads(sessions), await commits_of(access, names, [*sessions])
     cursors = {session: commit.cursor for session, commit in commits.items() if commit.cursor < heads[session]}
     actors = [*map(ActorFailures, cursors)]

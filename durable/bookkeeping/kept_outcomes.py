@@ -28,6 +28,7 @@ from trilogue.durable.bookkeeping.session_lists import PAGE_SESSIONS
 
 CACHED_WORKS_MAX: Final = 10_000
 
+type _Pages = AsyncGenerator[tuple[int, list[list[KeptOutcome]]]]
 type AwaitedCalls = Callable[[FailedWork], set[tuple[str, int | None]]]
 """Returns the sessions and the seqs of the calls whose outcomes a kept journal lacks. A seq is None if it is not known."""
 
@@ -109,13 +110,7 @@ async def release_kept(access: PartitionAccess, names: GroupSessionNames, awaite
                 await _review(access, name, pages, first_seq - 1, failed)
 
 
-async def _review(
-    access: PartitionAccess,
-    name: str,
-    pages: AsyncGenerator[tuple[int, list[list[KeptOutcome]]]],
-    after: int,
-    failed: _FailedCallers,
-) -> None:
+async def _review(access: PartitionAccess, name: str, pages: _Pages, after: int, failed: _FailedCallers) -> None:
     """Release the outcomes in these pages, which follow the seq `after`. Nothing is written while nothing changes."""
     unchanged_upto = after
     async for upto, messages in pages:
@@ -141,16 +136,13 @@ def _still_awaited(kept: KeptOutcome, events: dict[str, Any], held: Collection[t
 
 
 async def _replace(access: PartitionAccess, name: str, upto: int, messages: list[list[KeptOutcome]]) -> None:
-    """Append these messages, and trim those up to the seq `upto`."""
     seqs = [await access.note(name, pack(message)) for message in messages if message]
     if seqs and (await access.history.extents([name]))[name].deleted_upto >= upto:  # The actor was forgotten meanwhile.
         await access.delete(name, seqs[-1])
     await access.history.trim(name, upto + 1)
 
 
-async def _pages(
-    access: PartitionAccess, name: str, after: int, upto: int
-) -> AsyncGenerator[tuple[int, list[list[KeptOutcome]]]]:
+async def _pages(access: PartitionAccess, name: str, after: int, upto: int) -> _Pages:
     """Yield the untrimmed messages with `after` < seq <= `upto` in pages, each after its last seq."""
     async for runs in access.pages(SeqRange(name, after, upto)):
         after = runs[-1].first_seq + len(runs[-1].bodies) - 1

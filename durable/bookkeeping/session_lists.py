@@ -72,12 +72,10 @@ class SessionList(NamedTuple):
     name: str
 
     async def seqs(self) -> range:
-        """Return the seqs of the untrimmed entries."""
         position = (await self.access.history.seek([self.name], EPOCH))[self.name]
         return range(position.first_available, position.last_seq + 1)
 
     async def entries(self, seqs: range, except_by: str | None = None) -> AsyncGenerator[tuple[str, int]]:
-        """Yield the session and the seq of each entry that belongs to this partition, and is not by the sender `except_by`."""
         async for run in self.access.runs(SeqRange(self.name, seqs.start - 1, seqs.stop - 1)):
             for seq, body in enumerate(run.bodies if sender_of(run.sender_id) != except_by else (), run.first_seq):
                 if self.names.has(session := body.decode()):
@@ -135,7 +133,6 @@ async def read_from_both_ends(
 
 
 async def noted_as_parked(access: PartitionAccess, names: GroupSessionNames) -> dict[str, int]:
-    """Return the listed sessions, each with the seq of its last entry."""
     head = (await access.heads([names.parked]))[names.parked]
     return await SessionList(access, names, names.parked).sessions(range(1, head + 1))
 

@@ -25,8 +25,7 @@ from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.durable.catalogue import exact_json
 from trilogue.durable.catalogue.entries import SCALAR, ClassDescription, Schema
 from trilogue.durable.catalogue.exact_json import Column, Number, array_texts, texts_by_key
-from trilogue.durable.catalogue.schema_check import check_of_rules
-from trilogue.durable.catalogue.schema_errors import Explainer
+from trilogue.durable.catalogue.schema_check import Explainer, check_of_rules
 from trilogue.values.json_marks import MARK
 from trilogue.values.value_format import fenced
 

@@ -114,7 +114,6 @@ class ClassDescription(NamedTuple):
         return found
 
     def compressed(self) -> bytes:
-        """Encode the description as it is stored in the catalogue."""
         stored: dict[str, Any] = {"doc": self.doc, "methods": {}, "definitions": self.definitions}
         for name, method in self.methods.items():
             fields = {field: value for field, value in method._asdict().items() if value != ()}
@@ -157,7 +156,6 @@ class Catalogue:
 
     @property
     def names(self) -> list[str]:
-        """The names of the deployed classes, sorted."""
         return sorted(name for name, (_, description, *_) in self.entries.items() if description)
 
     def by_place(self, sessions: Iterable[str], partitions: int) -> list[tuple[str, list[str]]]:

@@ -2,17 +2,19 @@
 
 - Each keyword filters a column. All items of all arrays form the next column, and so does each field of all objects.
 - An array or object is checked against each union only once. Without this, nested unions would take exponential time.
-- A schema with a keyword that pydantic does not generate is left to jsonschema, one value at a time (``schema_errors``).
-
-pydantic checks a column of scalars against a `SCALAR` keyword or a `format`.
+- A schema with a keyword that pydantic does not generate is left to jsonschema, one value at a time.
+- pydantic checks a column of scalars against a `SCALAR` keyword or a `format`.
+- jsonschema explains why a value does not fit. It takes microseconds for each value, so it descends only into the invalid part.
 """
 
 import contextlib
 import ipaddress
 import json
 import operator
+import reprlib
 from collections import defaultdict
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
+from contextvars import ContextVar
 from decimal import Decimal
 from functools import cache, lru_cache, partial
 from itertools import chain, compress, islice, repeat
@@ -20,6 +22,7 @@ from typing import Any, Final, NamedTuple
 
 import pydantic
 import pydantic_core
+from jsonschema import Draft202012Validator, ValidationError, validators
 
 from trilogue.durable.catalogue import exact_json
 from trilogue.durable.catalogue.entries import DEFINITIONS, SCALAR, Schema
@@ -67,6 +70,19 @@ _LIMITS: Final[dict[type, dict[str, Callable[[Any, Any], Any]]]] = {
     str: {"minLength": operator.ge, "maxLength": operator.le},
     list: {"minItems": operator.ge, "maxItems": operator.le},
     dict: {"minProperties": operator.ge, "maxProperties": operator.le},
+}
+type _Errors = Iterator[ValidationError]
+_STANDARD: Final[dict[str, Any]] = {**Draft202012Validator.VALIDATORS}
+_MESSAGES: Final = {
+    "type": "{value} is not of type {rule!r}",
+    "const": "{rule!r} was expected",
+    "enum": "{value} is not one of {rule!r}",
+    "minimum": "{value} is less than the minimum of {rule!r}",
+    "maximum": "{value} is greater than the maximum of {rule!r}",
+    "exclusiveMinimum": "{value} is less than or equal to the minimum of {rule!r}",
+    "exclusiveMaximum": "{value} is greater than or equal to the maximum of {rule!r}",
+    "multipleOf": "{value} is not a multiple of {rule}",
+    "uniqueItems": "the items of a set must differ",
 }
 
 
@@ -151,13 +167,11 @@ class SchemaCheck:
         return schema if type(schema) is dict else {}
 
     def valid(self, values: Column, schema: Any) -> Column:
-        """Return the valid values, in any order."""
         if type(schema) is not dict or not schema:
             return [] if schema is False else values
         return exact_json.items_of([self._valid(kind, column, schema) for kind, column in exact_json.by_kind(values).items()])
 
     def first_invalid(self, values: Column, schema: Any) -> int | None:
-        """Return the index of the first invalid value, or None."""
         rejected = self._rejected[id(schema)]
         if rejected.isdisjoint(map(id, values)):
             self._invalid_ids(values, schema)
@@ -203,7 +217,6 @@ class SchemaCheck:
         return self._valid_objects(column, schema) if kind is dict else column
 
     def valid_in_union(self, kind: type, column: Column, union: list[Schema], discriminator: Any = None) -> Column:
-        """Return the values of one kind that fit a branch of the union."""
         known = self._branches[id(union)] if kind in (list, dict, Number) else {}
         unknown = [one for one in column if id(one) not in known] if known else column
         for rest, order in _attempts(kind, unknown, union, discriminator):
@@ -294,7 +307,6 @@ def valid_alone(kind: type, column: Column, schema: Schema) -> Column:
 
 
 def is_whole(number: Number) -> bool:
-    """Return whether the number has no fraction."""
     return (exact := Decimal(number)) == exact.to_integral_value()
 
 
@@ -305,3 +317,108 @@ def _among(kind: type, column: Column, options: list[Any]) -> Column:
     if kind in (list, dict):
         return [one for one in column if json.loads(exact_json.canonical(one)) in options]
     return [*compress(column, map({*options}.__contains__, map(float, column) if kind is Number else column))]
+
+
+class Explainer:
+    """Finds the errors in one parsed value. `check` has the results so far."""
+
+    def __init__(self, definitions: dict[str, Schema], must_be_quick: bool) -> None:
+        self.check = SchemaCheck(definitions, lambda value, schema: self._first(value, schema) is None, must_be_quick)
+        self.union_errors: dict[tuple[int, int], ValidationError] = {}  # by the ids of the value and the union
+
+    def error(self, value: Any, schema: Schema) -> str | None:
+        """Return None for a valid value. Otherwise return the path of an invalid part, a colon, and what is wrong with it."""
+        try:
+            if self.check.valid([value], schema):
+                return None
+            error = self._first(value, schema) or ValidationError("the value does not fit its type")
+        except RecursionError:
+            error = ValidationError("the value is nested too deeply")
+        return "".join(f"[{part}]" if type(part) is int else f".{part}" for part in error.path) + f": {error.message}"
+
+    def _first(self, value: Any, schema: Schema) -> ValidationError | None:
+        token = _running.set(self)
+        try:
+            return next(_Validator(schema).iter_errors(value), None)
+        finally:
+            _running.reset(token)
+
+
+_running: ContextVar[Explainer] = ContextVar("the running check")  # jsonschema cannot pass our state to the keyword functions.
+
+
+def _reference(validator: Any, reference: str, value: Any, _: Schema) -> _Errors:
+    yield from validator.descend(value, _running.get().check.resolved({"$ref": reference}))
+
+
+def _union(validator: Any, union: list[Schema], value: Any, _: Schema) -> _Errors:
+    running, key = _running.get(), (id(value), id(union))
+    if running.check.valid_in_union(type(value), [value], union):
+        return
+    if key not in running.union_errors:
+        errors = [next(validator.descend(value, branch), ValidationError("the value fits no type")) for branch in union]
+        # Report the error of the union branch that the caller probably meant. Prefer a matching discriminator, then the most
+        # deeply nested error, then a matching type.
+        running.union_errors[key] = max(errors, key=lambda e: (e.validator != "const", len(e.path), e.validator != "type"))
+    found = running.union_errors[key]
+    yield ValidationError(found.message, path=found.path, validator=found.validator)
+
+
+def _items(validator: Any, items: Any, value: Any, schema: Schema) -> _Errors:
+    skipped = len(schema.get("prefixItems", ()))
+    if type(value) is not list or items is False:
+        yield from _STANDARD["items"](validator, items, value, schema)
+    elif (at := _running.get().check.first_invalid(value[skipped:], items)) is not None:
+        yield from validator.descend(value[skipped + at], items, path=skipped + at)
+
+
+def _other_values(validator: Any, others: Any, value: Any, schema: Schema) -> _Errors:
+    if type(value) is not dict or others is False or "patternProperties" in schema:
+        yield from _STANDARD["additionalProperties"](validator, others, value, schema)
+        return
+    fields = schema.get("properties", {})
+    keys = [key for key in value if key not in fields]
+    if (at := _running.get().check.first_invalid([*map(value.get, keys)], others)) is not None:
+        yield from validator.descend(value[keys[at]], others, path=keys[at])
+
+
+def _keys(validator: Any, names: Any, value: Any, _: Schema) -> _Errors:
+    if type(value) is dict and (at := _running.get().check.first_invalid(keys := [*value], names)) is not None:
+        yield from validator.descend(keys[at], names)
+
+
+def _by_pydantic(keyword: str, _: Any, __: Any, value: Any, schema: Schema) -> _Errors:
+    if (check := _running.get().check.scalar_check(keyword, type(value), schema)) is not None:
+        yield from map(ValidationError, check.errors(type(value), [value]).values())
+
+
+def _alone(keyword: str, _: Any, rule: Any, value: Any, schema: Schema) -> _Errors:
+    own = {"type": schema.get("type")} if keyword == "multipleOf" else {}
+    if valid_alone(type(value), [value], own) and not valid_alone(type(value), [value], {**own, keyword: rule}):
+        yield ValidationError(_MESSAGES[keyword].format(value=_shown(value), rule=rule))
+
+
+def _shown(value: Any) -> str:
+    if type(value) not in (list, dict):
+        return repr(value)
+    short = reprlib.Repr()
+    short.maxlevel = 2
+    return short.repr(value)
+
+
+_Validator: Final = validators.extend(  # type: ignore[no-untyped-call]
+    Draft202012Validator,
+    {
+        "$ref": _reference,
+        "anyOf": _union,
+        "oneOf": _union,
+        "items": _items,
+        "additionalProperties": _other_values,
+        "propertyNames": _keys,
+        **{keyword: partial(_by_pydantic, keyword) for keyword in (SCALAR, "pattern", "format")},
+        **{keyword: partial(_alone, keyword) for keyword in _MESSAGES},
+    },
+    type_checker=Draft202012Validator.TYPE_CHECKER.redefine(
+        "string", lambda _, value: isinstance(value, str) and type(value) is not Number
+    ),
+)

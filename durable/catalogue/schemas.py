@@ -133,9 +133,8 @@ def _described(method: MethodInterface, schemas: dict[tuple[str, str], Schema], 
             if (default := parameter.default_json()) is not None:
                 parameters[name]["default"] = _plain(json.loads(default))
     result = schemas[method.name, RESULT]
-    return _undescribed(method, doc, "")._replace(
-        parameters=parameters, required=method.required, result=result, has_new_fields=True
-    )
+    described = _undescribed(method, doc, "")
+    return described._replace(parameters=parameters, required=method.required, result=result, has_new_fields=True)
 
 
 def _undescribed(method: MethodInterface, doc: str, problem: str) -> MethodDescription:

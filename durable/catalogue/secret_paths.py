@@ -16,7 +16,6 @@ type ClassSecrets = Mapping[str, Any]
 
 
 def hidden(value: Any, paths: Paths | None) -> Any:
-    """Return a value with JSON's types, with its secrets masked."""
     if not paths or value is None:
         return value
     if paths is True:
@@ -29,7 +28,6 @@ def hidden(value: Any, paths: Paths | None) -> Any:
 
 
 def hide_shown(shown: dict[str, Any] | None, paths: Paths | None) -> None:
-    """Mask a described value in place."""
     if shown is not None and "json" in shown:
         shown["json"] = hidden(shown["json"], paths)
 

@@ -147,9 +147,8 @@ def _public_functions(cls: type) -> dict[str, Callable[..., Any]]:
         if not base.__module__.startswith("pydantic."):
             members |= vars(base)
     hooks = getattr(cls, "__pydantic_decorators__", None)
-    excluded = (
-        {"model_post_init", *(key for kind in dataclasses.fields(hooks) for key in getattr(hooks, kind.name))} if hooks else ()
-    )
+    kinds = dataclasses.fields(hooks) if hooks else ()
+    excluded = {"model_post_init", *(key for kind in kinds for key in getattr(hooks, kind.name))} if hooks else ()
     return {key: one for key, one in members.items() if inspect.isfunction(one) and key[0] != "_" and key not in excluded}
 
 

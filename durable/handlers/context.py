@@ -410,9 +410,8 @@ class Context:
     def _series(self, what: str, name: str) -> Random:
         """Return a generator of the running branch. UUIDs have their own, so that drawing a number does not change them."""
         if in_step.get():
-            raise UsageError(
-                f"ctx.{what} in a step would change later values when the step is skipped: pass the value to the step"
-            )
+            advice = "pass the value to the step"
+            raise UsageError(f"ctx.{what} in a step would change later values when the step is skipped: {advice}")
         branch = self._call.drawing_branch()
         if name not in branch.series:
             # Python promises that a text seed gives the same `random()` numbers in all its versions.

@@ -322,7 +322,6 @@ class Emitter:
         return next(iter(innermost), None)
 
     def follow(self, steps: Steps) -> None:
-        """Become the `RunListener` of the attempt's steps."""
         steps.listener = self
         self._steps = steps
 
@@ -360,7 +359,6 @@ class Emitter:
         return attempt is not None and attempt.journal.get(Kind.RETURNED, step) is not None
 
     def take(self) -> list[Action]:
-        """Remove and return the actions so far."""
         with self._lock:
             actions, self._actions = self._actions, []
             self._taken += self._waiting
@@ -374,7 +372,6 @@ class Emitter:
         self._taken_bytes = size_bytes
 
     def close(self) -> None:
-        """Drop all actions, also later ones."""
         with self._lock:
             self.is_closed = True
             self._actions = []

@@ -72,10 +72,7 @@ def _resolves(method: MethodInterface, hint: Any) -> bool:
 
 def _is_value_class(member: Any) -> bool:
     """Whether a caller could pass a value of this type."""
-    from trilogue.values.type_hints.hints import (  # This module imports pydantic, which is slow to load.
-        Hint,
-        has_own_schema,
-    )
+    from trilogue.values.type_hints.hints import Hint, has_own_schema  # It imports pydantic, which is slow to load.
 
     hint = Hint(member)
     return bool(hint.options) and (not hint.is_open or any(has_own_schema(one.cls) for one in hint.options))
@@ -144,8 +141,6 @@ class Handler(NamedTuple):
 
 
 class Group:
-    """Handlers that run on the same workers."""
-
     begin: Literal["first", "now"] | datetime | None = None  # As in `App`.
     backfill: tuple[str, ...] = ()  # As in `App`.
     retired: tuple[str, ...] = ()  # The names of its former actor classes.
@@ -156,9 +151,7 @@ class Group:
         self.handlers: list[Handler] = []
 
     def __getstate__(self) -> dict[str, Any]:
-        from trilogue.values.type_hints.models import (
-            hints_to_carry,
-        )  # It imports pydantic, which is slow to load.
+        from trilogue.values.type_hints.models import hints_to_carry  # It imports pydantic, which is slow to load.
 
         return {**vars(self), "carried_hints": [hints_to_carry(one.state, ()) for one in self.handlers if one.runner is None]}
 
@@ -244,7 +237,6 @@ class Group:
         return [one.pattern for one in self.handlers]
 
     def handler_of(self, session: str) -> Handler | None:
-        """Return the first handler whose pattern matches the session, or None."""
         for one in self.handlers:
             if matches(session, one.pattern):
                 return one

@@ -68,8 +68,6 @@ class ReturningCost(int):
 
 
 class GrantedUse(Protocol):
-    """A use that has begun."""
-
     @property
     def is_recent(self) -> bool:
         """Whether the use began only a few turns of the event loop ago."""
@@ -180,7 +178,6 @@ class BlockRefund:
         asyncio.get_running_loop().call_soon(self._note_used)
 
     def entry_cancelled(self, cancellation: BaseException) -> None:
-        """Note that the block will not begin."""
         outer = self._unused_outer
         while outer is not None:
             outer._cancellation = cancellation
@@ -196,21 +193,7 @@ class BlockRefund:
         self._entering_task = None
 
 
-class LimitHistory(Protocol):
-    """What this process has seen of a limit."""
-
-    inner_names: set[str]  # The limits with a concurrency that were entered within it.
-    grants: int
-
-
-class WatchedBlock(Protocol):
-    """A block that is open, or that waits for its turn."""
-
-    settings: LimitSettings
-    history: LimitHistory
-
-
-def may_deadlock(inner: WatchedBlock, outer: WatchedBlock, host: LimitHost) -> bool:
+def may_deadlock(inner: LimitBlock, outer: LimitBlock, host: LimitHost) -> bool:
     """Note that the blocks are nested. Return whether they risk a deadlock, and warn if they do."""
     if not (inner.settings.concurrency and outer.settings.concurrency):
         return False
@@ -228,7 +211,7 @@ def may_deadlock(inner: WatchedBlock, outer: WatchedBlock, host: LimitHost) -> b
 
 
 @contextlib.contextmanager
-def watched_wait(inner: WatchedBlock, outer: Iterable[WatchedBlock], host: LimitHost) -> Iterator[None]:
+def watched_wait(inner: LimitBlock, outer: Iterable[LimitBlock], host: LimitHost) -> Iterator[None]:
     """Watch the wait for `inner`, if a block around it holds a place in a concurrency."""
     held = next((one.settings.name for one in outer if one.settings.concurrency), None)
     if held is None:
@@ -249,7 +232,7 @@ def watched_wait(inner: WatchedBlock, outer: Iterable[WatchedBlock], host: Limit
 class _StallWatch:
     """Lets the timeouts of a wait run while its limit grants nothing here. The rest of a deadlock may be on another worker."""
 
-    def __init__(self, settings: LimitSettings, history: LimitHistory) -> None:
+    def __init__(self, settings: LimitSettings, history: _LimitHistory) -> None:
         self._history = history
         self._interval_s = STALLED_S + (settings.per_ms / 1000 if settings.rate else 0)
         self._hold: TimeoutHold | None = None
@@ -270,7 +253,6 @@ class _StallWatch:
 
 
 def held_warning(name: str, action: str) -> tuple[str, str]:
-    """Return the key and the text of the warning about a limit that is held during a wait."""
     key = f"a call holds the limit {name} while it {action}, which can deadlock"
     return key, f"{key}, and a restart or a deploy frees the limit: put only the request into the block"
 
@@ -281,7 +263,7 @@ class LimitBlock:
     _outside: Token[tuple[LimitBlock, ...]]
     hold: TimeoutHold
 
-    def __init__(self, settings: LimitSettings, cost: int, history: LimitHistory) -> None:
+    def __init__(self, settings: LimitSettings, cost: int, history: _LimitHistory) -> None:
         self.settings = settings
         self.history = history
         self._cost = BlockCost(settings, cost)
@@ -351,7 +333,8 @@ class LimitBlock:
             continues_entry.set(True)
             patience = AttemptTimeout(patience_s, self._give_back) if outer and self.settings.concurrency else None
             try:
-                await self._count_from_now([*outer, self], host)
+                with _waiting_within(blocks := [*outer, self]):
+                    await count_from_now((one._cost for one in blocks), host)
             except BaseException:
                 self._give_back()
                 raise
@@ -364,11 +347,6 @@ class LimitBlock:
         waiting = [one for one in outer if not may_deadlock(self, one, host)]
         with watched_wait(self, outer, host), _waiting_within(waiting):
             return await host.use_limit(self.settings, units)
-
-    @staticmethod
-    async def _count_from_now(blocks: Sequence[LimitBlock], host: LimitHost) -> None:
-        with _waiting_within(blocks):
-            await count_from_now((one._cost for one in blocks), host)
 
     def _submit(self, host: LimitHost) -> concurrent.futures.Future[None]:
         return asyncio.run_coroutine_threadsafe(self._acquire_for_thread(host, threading.get_ident()), host.loop)
@@ -437,9 +415,9 @@ def _running_loop() -> asyncio.AbstractEventLoop | None:
 
 @dataclass(slots=True)
 class _LimitHistory:
-    """Implements `LimitHistory`. Ray pickles it with each `Limit`, so other releases look for it in this module."""
+    """What this process has seen of a limit. Ray pickles it with each `Limit`, so other releases look for it here."""
 
-    inner_names: set[str] = field(default_factory=set)
+    inner_names: set[str] = field(default_factory=set)  # The limits with a concurrency that were entered within it.
     grants: int = 0
 
 

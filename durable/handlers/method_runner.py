@@ -20,7 +20,7 @@ import asyncio
 import inspect
 import logging
 from collections.abc import Awaitable, Mapping, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
 from functools import cached_property
 from types import CoroutineType
@@ -73,27 +73,17 @@ class _Receivers(NamedTuple):
 _NO_RECEIVERS: Final = _Receivers(None, None)
 
 
+@dataclass(eq=False, repr=False)
 class ActorRunner:
-    """Runs the calls of one actor class. `retry` is the class's policy, and `policies` has the methods' own policies.
+    interface: ActorInterface
+    _retry: RetryPolicy
+    _policies: Mapping[str, RetryPolicy]  # Those of the methods that have their own.
+    concurrency: int | None  # The worker applies this and `lend_permits` (``workers.permits``).
+    lend_permits: bool | None = None
 
-    `concurrency` is the class's cap on concurrent calls, which the worker applies (``workers.permits``), like `lend_permits`.
-    """
-
-    def __init__(
-        self,
-        interface: ActorInterface,
-        retry: RetryPolicy,
-        policies: Mapping[str, RetryPolicy],
-        concurrency: int | None,
-        lend_permits: bool | None = None,
-    ) -> None:
-        self.interface = interface
-        self._retry = retry
-        self._one_attempt = replace(ONE_ATTEMPT, timeout_s=retry.timeout_s)
-        self._policies = policies
-        self.concurrency = concurrency
-        self.lend_permits = lend_permits
-        self.async_methods = {name for name, one in interface.methods.items() if is_async_function(one.function)}
+    def __post_init__(self) -> None:
+        self._one_attempt = replace(ONE_ATTEMPT, timeout_s=self._retry.timeout_s)
+        self.async_methods = {name for name, one in self.interface.methods.items() if is_async_function(one.function)}
 
     def prepare(self) -> None:
         """Resolve all type hints, so that a mistake in them keeps the worker from starting. Raises `UsageError`."""
@@ -143,7 +133,6 @@ class ActorRunner:
         return (*(start for name in self.async_methods for kind in (CALL, SEND) for start in starts_of_call(kind, name)),)
 
     def may_wait(self, body: bytes) -> bool:
-        """Return whether the event with this body calls an async method."""
         if body.startswith(self._async_starts):  # This spares the arguments a second decoding.
             return True
         call = unpack_call(body)
@@ -163,11 +152,8 @@ class ActorRunner:
             running.is_answered = True
             if event.own and event.body.startswith(LETTER_START):  # The error of a restricted caller's scheduled call.
                 return None
-            if not event.body:
-                raise UsageError(f"message {event.seq} of {event.session!r} is not a call: it was erased, or sent empty")
-            raise UsageError(
-                f"message {event.seq} of {event.session!r} is not a call: use client.actor({self.interface.name}, …)"
-            )
+            advice = f"use client.actor({self.interface.name}, …)" if event.body else "it was erased, or sent empty"
+            raise UsageError(f"message {event.seq} of {event.session!r} is not a call: {advice}")
         if event.timer:
             sender, restricted = call_messages.party_of_timer(event.body) or call_messages.OWN
             if sender:
@@ -343,7 +329,6 @@ class ActorRunner:
         return FailureAnswer({}, replies) if replies else None
 
     def error_replies(self, event: call_messages.StoredEvent, outcome: bytes) -> list[tuple[str, Content]]:
-        """Return the send that reports a failed outcome to the call's `on_error` method, if it has one."""
         if (call := unpack_call(event.body)) is None or (receiver := _receivers_of(event, call).on_error) is None:
             return []
         cause = call.cause if continuation_of(event) is None else 0  # Each failure of a chain has a reply of its own.
@@ -447,7 +432,6 @@ def _check_unchanged(method: MethodInterface, state: Any, committed: State) -> N
 
 
 def _continue(running: RunningCall, call: CallMessage) -> Continuation | None:
-    """Let the running event appear as the call that it continues."""
     origin = running.origin = continuations.unpack_continuation(call.arguments[CONTINUED]) if call.kind <= SEND else None
     if origin is not None:
         running.event = running.event._replace(sender=origin.sender, at_us=origin.at_us)

@@ -64,9 +64,8 @@ async def opened(set_ups: Iterable[SetUp], replaced: Resources) -> AsyncIterator
                 if set_up not in values:
                     values[set_up] = await _enter(set_up, stack)
             except Exception as error:
-                raise LaunchError(
-                    f"the resource {name_of(set_up)} cannot be set up: {type(error).__name__}: {error}"
-                ) from error
+                cause = f"{type(error).__name__}: {error}"
+                raise LaunchError(f"the resource {name_of(set_up)} cannot be set up: {cause}") from error
         yield values
     finally:
         # The worker's own error is not raised in the generators, so the code after a bare `yield` always runs.

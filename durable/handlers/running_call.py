@@ -130,8 +130,6 @@ class UnreadablePart(Enum):
 
 
 class FailureAnswer(NamedTuple):
-    """The results and sends that report an event's final failure to its caller."""
-
     results: Results
     sends: Sequence[tuple[str, Content]]
 
@@ -173,7 +171,7 @@ class RunningCall(Protocol):
     has_former_names: bool  # False spares the steps a look-up of their names.
     limits: Limits
     event: Event  # The current event.
-    message: CallMessage | None  # Its decoded body, once a `MethodRunner` has found that to be a call.
+    message: CallMessage | None  # Its decoded body, once the `runner` has found that to be a call.
     sender_id: str  # The current event's sender id, if the event is a message.
     origin: Continuation | None  # Set if the event continues a failed call. It is then the only event.
     cursor: int  # The last handled seq.
@@ -236,26 +234,21 @@ class RunningCall(Protocol):
         """The number of this attempt at the current event, from 1."""
 
     @property
-    def resources(self) -> Resources:
-        """The worker's resources."""
+    def resources(self) -> Resources: ...
 
-    def awaited_calls(self) -> AwaitedCalls:
-        """Return the current event's awaited calls."""
+    def awaited_calls(self) -> AwaitedCalls: ...
 
     def handles(self, key: str) -> HandleRequests:
         """Return what serves the handles of the current event, which has this key."""
 
-    def expressions(self) -> Expressions:
-        """Return the current event's expressions."""
+    def expressions(self) -> Expressions: ...
 
     def note_undoing(self, error: BaseException, what: str, send: object | None) -> None:
         """Note a send or a timer that the handler makes while it handles this error."""
 
-    def large_values(self) -> CallValues:
-        """Return the call's large values."""
+    def large_values(self) -> CallValues: ...
 
-    def steps(self) -> Steps:
-        """Return the current event's steps."""
+    def steps(self) -> Steps: ...
 
     def recorded_name(self, step: str, former: Sequence[str]) -> str:
         """Return the name under which a step with these former names is recorded (``replay.code_changes``)."""

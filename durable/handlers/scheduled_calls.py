@@ -40,8 +40,6 @@ class SetAt(NamedTuple):
 
 
 class Scheduling(NamedTuple):
-    """The actor whose schedules change."""
-
     session: str
     timers: TimerTable
     past_runs: PastRuns
@@ -150,12 +148,9 @@ def _set_repeating(
         replaced_us, replaced_body = replaced
         if (old := unpack_call(replaced_body)) is not None and is_same_schedule(old, call, actor.have_same_arguments):
             if actor.warn is not None and schedule.catches_up and not schedule_of(old.detail).catches_up:
-                text = (
-                    f"a schedule of {call.method} in {actor.session!r} has merged overdue times, and now makes a call for each"
-                )
-                actor.warn(
-                    f"unmerged {class_of(actor.session)}.{call.method}", f"{text}: if one call is enough, pass merge=True"
-                )
+                text = f"a schedule of {call.method} in {actor.session!r} has merged overdue times"
+                text = f"{text}, and now makes a call for each: if one call is enough, pass merge=True"
+                actor.warn(f"unmerged {class_of(actor.session)}.{call.method}", text)
             # Setting the same schedule again must not postpone it, or change its keys.
             if replaced_body != (body := pack_timer(call, party, setting_of_timer(replaced_body))):
                 timers.set(name, replaced_us, body, keeps_place=True)

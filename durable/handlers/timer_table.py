@@ -75,7 +75,6 @@ class TimerTable:
             self._variants.setdefault(name.partition(VARIANT)[0], {})[name] = None
 
     def drop_variants(self, name: str) -> None:
-        """Remove the timers whose names are variants of this one."""
         indexed = names_from(self._finished, name + VARIANT) if self._is_indexed else ()
         unindexed = () if self._is_indexed else self._finished
         if self._variants is None:

@@ -177,7 +177,6 @@ class DueAlarms:
         return heapq.nsmallest(self._sessions_max, new, key=new.__getitem__), is_complete
 
     def due_us(self, session: str) -> int:
-        """Return since when the alarm of a collected session has been due."""
         return self._due_us[session]
 
     def take(self, run: Run, has_fired: Callable[[int, str], bool] = lambda _due_us, _session: False) -> None:

@@ -1,4 +1,4 @@
-"""Tries new code on all unfinished calls of a group (``trials``), and groups those that would park. No worker is needed.
+"""Tries new code on all unfinished calls of a group (``reading_host``), and groups those that would park.
 
 - A check only reads. It sees each call as it was at one moment, so a call that moves on meanwhile may differ later.
 - Accepting a reason adds the operator's choice to the journal of each call that has it, whether or not that is parked yet. It
@@ -8,6 +8,7 @@
 
 from collections.abc import AsyncGenerator, Collection, Iterable, Sequence
 from contextlib import aclosing
+from dataclasses import dataclass, field
 from hashlib import blake2b
 from typing import Final, NamedTuple
 
@@ -30,7 +31,7 @@ from trilogue.durable.handlers.group import Group
 from trilogue.durable.handlers.resources import Resources, opened, test_replacements
 from trilogue.durable.handlers.running_call import UnreadablePart
 from trilogue.durable.management import failure_counts, group_status, operator_commands
-from trilogue.durable.management.trials import ReplayTrial, StoredWork
+from trilogue.durable.management.reading_host import ReplayTrial, StoredWork, TriedCall
 from trilogue.durable.replay.code_changes import patching_code_of
 from trilogue.durable.replay.journal import JournalEntry
 from trilogue.durable.replay.premises import in_general
@@ -123,27 +124,19 @@ async def check(client: Client, group: Group, anyway: Iterable[str] = ()) -> Che
     return CheckReport(sum(one.tried for one in checks), len(accepted), ordered, dict(sorted(patched.items())))
 
 
+@dataclass
 class _PartitionCheck:
-    """Checks one partition, a page of sessions at a time. It adds the sessions that take a choice to `accepted`."""
+    """Checks one partition, a page of sessions at a time. It adds the sessions that take a choice to `_accepted`."""
 
-    def __init__(
-        self,
-        access: PartitionAccess,
-        names: GroupSessionNames,
-        group: Group,
-        resources: Resources,
-        anyway: Collection[str],
-        accepted: set[str],
-    ) -> None:
-        self.tried = 0
-        self.findings: dict[str, _Finding] = {}
-        self.patched: dict[str, dict[str, bool]] = {}  # By session.
-        self._access = access
-        self._names = names
-        self._group = group
-        self._resources = resources
-        self._anyway = anyway
-        self._accepted = accepted
+    _access: PartitionAccess
+    _names: GroupSessionNames
+    _group: Group
+    _resources: Resources
+    _anyway: Collection[str]
+    _accepted: set[str]
+    tried: int = 0
+    findings: dict[str, _Finding] = field(default_factory=dict)
+    patched: dict[str, dict[str, bool]] = field(default_factory=dict)  # By session.
 
     async def run(self, deployed_classes: Iterable[str]) -> None:
         async with aclosing(self._pages(deployed_classes)) as pages:
@@ -228,26 +221,29 @@ class _PartitionCheck:
             handled.waiting, body = [run], run.bodies[0]
         else:
             return None  # Its message is gone, so no code can change what becomes of it.
-        call = None if handler.runner is None else unpack_call(body)
-        label = f"the handler of {handler.pattern!r}" if call is None else f"{class_of(session)}.{call.method:.100}"
+        label = f"the handler of {handler.pattern!r}"
+        if handler.runner is not None and (stored_call := unpack_call(body)) is not None:
+            label = f"{class_of(session)}.{stored_call.method:.100}"
         work = StoredWork(handled, commit, stored.state, (commit.logs or NO_LOGS).entries)
         try:
             parked = await (trial := ReplayTrial(access, work, self._resources)).run()
-            if parked is None and trial.error is not None:  # Only its last attempt asks whether it has repeated its journal.
+            # Only its last attempt asks whether it has repeated its journal.
+            if parked is None and trial.call.error is not None:
                 last = Parked("", 0, commit.cursor + (not timer), timer, attempts=ATTEMPTS_OF_LAST_TRIAL)
                 trial = ReplayTrial(access, work._replace(commit=commit._replace(parked=last)), self._resources)
                 parked = await trial.run()
         except TimeoutError as error:
             return _Finding(f"{label}: {error}", "Does the method wait for something outside of its steps?")
-        if trial.patched:
-            self.patched[session] = trial.patched
+        call = trial.call
+        if call.answers:
+            self.patched[session] = call.answers
         if parked is None:
             return None
-        is_explained = trial.unreadable is not None or parked.cause in (ParkCause.CHOICE, ParkCause.RENAME)
-        detail = str(trial.error) if is_explained else parked.reason
+        is_explained = call.unreadable is not None or parked.cause in (ParkCause.CHOICE, ParkCause.RENAME)
+        detail = str(call.error) if is_explained else parked.reason
         detail = bounded(detail.partition(f". {ASKS_CHOICE}")[0], access.limits.parked_text_max)
-        acceptance = trial.error.acceptance if isinstance(trial.error, Difference) else ()
-        return _Finding(f"{label}: {_common_part(parked, trial, session)}", detail, parked.needs_choice, work, acceptance)
+        acceptance = call.error.acceptance if isinstance(call.error, Difference) else ()
+        return _Finding(f"{label}: {_common_part(parked, call, session)}", detail, parked.needs_choice, work, acceptance)
 
     async def _accept(self, work: StoredWork, accepted: Sequence[JournalEntry]) -> bool:
         """Add the operator's choice to the journal that was tried. Return False if the call is running a step."""
@@ -293,18 +289,18 @@ def _pending(commit: HandlerCommit, message: Run | None) -> PendingRun | None:
     return run if commit.moved is None else pending_events.as_arrived([run], commit.moved.arrivals)[0]
 
 
-def _common_part(parked: Parked, trial: ReplayTrial, session: str) -> str:
+def _common_part(parked: Parked, call: TriedCall, session: str) -> str:
     """Return what the calls with one cause share. An error's message may have the values of one call."""
-    if trial.unreadable is UnreadablePart.STATE:
+    if call.unreadable is UnreadablePart.STATE:
         return "its state cannot be loaded"
-    if trial.unreadable is not None:
+    if call.unreadable is not None:
         return "the method is gone, or its stored arguments do not fit it"
-    if isinstance(trial.error, Difference):
-        return trial.error.reason
+    if isinstance(call.error, Difference):
+        return call.error.reason
     if parked.cause == ParkCause.CHOICE:
-        return in_general(str(trial.error).partition(f". {ASKS_CHOICE}")[0], session)
+        return in_general(str(call.error).partition(f". {ASKS_CHOICE}")[0], session)
     if parked.cause == ParkCause.COMPENSATION:
-        return in_general(str(trial.error).partition(". Or ")[0], session)
+        return in_general(str(call.error).partition(". Or ")[0], session)
     if parked.cause == ParkCause.CODE:
         return "this code cannot continue its journal"
     if parked.cause == ParkCause.RECURS:

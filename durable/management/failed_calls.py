@@ -161,7 +161,6 @@ class OpenFailedCall(NamedTuple):
 
     @property
     def kind(self) -> tuple[str, str, str]:
-        """Its class, its method and its error's type."""
         return class_of(self.session), self.note.method, self.note.error_type
 
     def public(self, is_selected: bool = False) -> UnfinishedCall:
@@ -295,7 +294,6 @@ class PartitionFailures:
         self._whole |= sessions
 
     async def _pages(self, bounds: SessionBounds) -> AsyncGenerator[list[ListedFailure]]:
-        """Yield the selected entries of a list, the newest pages first."""
         name, first_seq, upto = bounds
         expired_us = self._now_us - stored_failures.shelf_of(self._names, name).kept_us
         while upto >= first_seq:

@@ -53,8 +53,6 @@ async def first_expiry_us(access: PartitionAccess, names: GroupSessionNames, cla
 
 
 class _Sample(NamedTuple):
-    """The open failures in the newest entries of a partition's lists."""
-
     names: GroupSessionNames
     failures: Sequence[OpenFailedCall] = ()
     cut_lists: frozenset[str] = frozenset()  # Those that were not read whole.
@@ -87,16 +85,16 @@ async def _counts(client: Client, partitions: list[Partition]) -> group_status.F
     drops = await asyncio.gather(*(recent_drops(*one) for one in partitions))
     kept = [*chain.from_iterable(one.failures for one in samples)]
     failures = [one for one in kept if not one.is_settled]
+    cut_lists = {name for one in samples for name in one.cut_lists}
     kinds = kinds_among([one for one in failures if not one.is_closed])
     for kind, newest in kinds:
         entries = [ListedFailure(newest.session, method, kind["error_type"], 0, 0) for method in (kind["method"], "")]
-        kind["exact"] = not any(
-            entry.list_name(one.names, newest.note.shelf) in one.cut_lists for one in samples for entry in entries
-        )
+        lists = {entry.list_name(one.names, newest.note.shelf) for one in samples for entry in entries}
+        kind["exact"] = cut_lists.isdisjoint(lists)
     counts = group_status.FailedCounts(
         errors=sum(kind["count"] for kind, _ in kinds if not kind["refusal"]),
         refusals=sum(kind["count"] for kind, _ in kinds if kind["refusal"]),
-        exact=not any(one.cut_lists for one in samples),
+        exact=not cut_lists,
         kinds=[kind for kind, _ in kinds[:COUNTED_LISTS_MAX]],
     )
     if closed := sum(one.is_closed for one in failures):
@@ -130,8 +128,6 @@ async def _sample(client: Client, access: PartitionAccess, names: GroupSessionNa
 
 
 class CountedKind(NamedTuple):
-    """A kind of failure, and its newest one."""
-
     kind: group_status.FailedKind
     newest: OpenFailedCall
 

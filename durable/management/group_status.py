@@ -43,8 +43,6 @@ SCAN_RUNS: Final = 4_000
 
 
 class ParkedSession(TypedDict):
-    """A session that waits for a retry or for an operator."""
-
     session: str
     status: CallStatus
     paused: bool

@@ -34,7 +34,6 @@ class Selection(NamedTuple):
     id_prefix: str = ""
 
     def id_of(self, session: str) -> str:
-        """Return the actor's id, or the session's name if the handler belongs to no actor class."""
         return session[len(self.id_prefix) :]
 
 

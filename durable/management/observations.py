@@ -1,14 +1,4 @@
-"""What is known about a session's first unfinished call, and the one place that derives its `CallStatus`.
-
-The first of these rules that applies decides:
-
-1. A session that waits for an operator is paused or parked.
-2. A call is hung if it has made no progress for `hung_ms`, unless it sleeps or waits for the retry of a step. Nothing excuses a
-   call that blocks its worker.
-3. A call with a failed attempt is retrying, also during its next attempt, so that its status does not flicker.
-4. A call that a connected worker runs is failing if one of its steps is retried, and is running otherwise.
-5. A call without a task is suspended until it is due. Any other call is waiting.
-"""
+"""What is known about a session's first unfinished call, and the one place that derives its `CallStatus`."""
 
 from collections.abc import Collection, Mapping, Sequence
 from typing import Final, NamedTuple, TypedDict
@@ -46,8 +36,6 @@ class ClaimedSession(TypedDict):
 
 
 class FailingSession(ClaimedSession):
-    """A session whose call has failing steps."""
-
     steps: list[FailingStepStatus]  # The first has been failing the longest.
     steps_more: int
 
@@ -113,7 +101,7 @@ class Observation(NamedTuple):
             return CallStatus.PAUSED if commit.parked.is_paused else CallStatus.PARKED
         if self.hung_s is not None:
             return CallStatus.HUNG
-        if commit.parked is not None:
+        if commit.parked is not None:  # Also during its next attempt, so that its status does not flicker.
             return CallStatus.RETRYING
         if self.running_s is not None:
             return CallStatus.FAILING if self.failing.steps else CallStatus.RUNNING
@@ -129,7 +117,6 @@ class Observation(NamedTuple):
 
     @property
     def failing(self) -> FailingSteps:
-        """The call's steps that are retried under their own policies."""
         return failing_steps_in(self.live_claim)
 
     @property
@@ -141,7 +128,10 @@ class Observation(NamedTuple):
 
     @property
     def hung_s(self) -> float | None:
-        """For how long the call has made no progress, if it is hung."""
+        """For how long the call has made no progress, if it is hung.
+
+        A sleep or the delay of a step's retry excuses a call, unless it blocks its worker.
+        """
         claim = self.live_claim
         stalled_s = self.blocked_s if claim is None or self.sleep.wait else self.sleep.stalled_s(claim, self.now_us)
         if stalled_s is None or stalled_s < self.hung_after_s:
@@ -181,13 +171,11 @@ UNKNOWN_WORKERS: Final = PartitionWorkers(None, {})
 async def read_workers(access: PartitionAccess, group: str) -> PartitionWorkers:
     """Ask the partition's SessionActor. Raises `Unavailable` or `Forbidden`."""
     workers, blocking, silent_s = await access.workers_and_blocking_calls(group)
-    return PartitionWorkers(
-        workers, {call["session"]: call for call in sorted(blocking, key=lambda call: call["for_s"])}, silent_s
-    )
+    longest_last = sorted(blocking, key=lambda call: call["for_s"])
+    return PartitionWorkers(workers, {call["session"]: call for call in longest_last}, silent_s)
 
 
 async def read_workers_if_allowed(access: PartitionAccess, group: str) -> PartitionWorkers:
-    """Like `read_workers`, but a restricted token gets `UNKNOWN_WORKERS`."""
     try:
         return await read_workers(access, group)
     except Forbidden:

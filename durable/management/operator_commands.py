@@ -138,9 +138,8 @@ async def _event_of(
         commit = await chunk_io.with_timers(access, names, session, commit)
         if timer not in commit.timers:
             return None
-        return StoredEvent(0, sender_id_of(names.sender(session), SHARED_ID), commit.timer_body(timer)), commit.timer_due_us(
-            timer
-        )
+        event = StoredEvent(0, sender_id_of(names.sender(session), SHARED_ID), commit.timer_body(timer))
+        return event, commit.timer_due_us(timer)
     seq = commit.cursor + 1
     [runs] = await access.read([SeqRange(session, seq - 1, seq)])
     for run in runs:
@@ -317,7 +316,6 @@ async def stop_call(client: Client, group: str, session: str) -> bool:
 
 
 async def _beginning(access: PartitionAccess, names: GroupSessionNames, session: str) -> HandlerCommit:
-    """Return the initial commit of a session that has no stored commit."""
     begins_after = (await unfinished(access, names))[0].get(session)
     if begins_after is None:
         raise UsageError(f"{names.group} has seen no message of session {session!r}: see `trilogue handlers status`")

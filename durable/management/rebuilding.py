@@ -1,7 +1,7 @@
 """Rebuilds states by replaying stored messages through the current handlers. No worker is needed.
 
-- A session that cannot be replayed faithfully (``replay``) is *refused*, and keeps its state. So is an actor whose new state
-  could contradict an answer that a caller got.
+- A session that cannot be replayed faithfully (``reading_host``) is *refused*, and keeps its state. So is an actor whose new
+  state could contradict an answer that a caller got.
 - The new state is written as the next commit, with all other fields unchanged. If a worker commits first, the replay continues
   up to that commit. The rebuild waits while a handler call claims the session, because a new commit would cancel that call and
   make its step run again.
@@ -17,8 +17,9 @@ Say `deposit` has answered 10, and would answer 12 now. That actor is refused. I
 """
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from contextlib import aclosing, suppress
+from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final, NamedTuple
 
@@ -36,11 +37,9 @@ from trilogue.commits.chunked_log import manifest_of, states_of, trimmed_before
 from trilogue.commits.commit import GroupSessionNames, HandlerCommit
 from trilogue.commits.origins import trail_of
 from trilogue.commits.state_log import StoredState, commit_bytes_of, inline, snapshot
-from trilogue.durable.handlers.group import Handler
 from trilogue.durable.handlers.resources import Resources, opened, test_replacements
-from trilogue.durable.handlers.running_call import MethodRunner
 from trilogue.durable.management.listing import Selection, pages
-from trilogue.durable.management.replay import Refusal, Replay
+from trilogue.durable.management.reading_host import Refusal, Replay
 from trilogue.durable.management.replayed_answers import ReplayedAnswers, SentReplies, different_fields
 from trilogue.durable.states import StateCodec, are_same
 from trilogue.durable.workers.rules.effects import HandledSession
@@ -53,26 +52,18 @@ BUSY_S_MAX: Final = 10.0
 
 
 class ActorReplay:
-    """A `Replay` for an actor. `new_answers` returns the observer for one replay."""
+    """Replays an actor twice if necessary, and refuses a state that could contradict an answer."""
 
-    def __init__(
-        self,
-        access: PartitionAccess,
-        handled: HandledSession,
-        after: int,
-        resources: Resources,
-        new_answers: Callable[[], ReplayedAnswers],
-    ) -> None:
-        self._resources = resources
-        self.after = after
-        self._handled = handled
-        assert handled.handler.runner is not None
-        self._runner: MethodRunner = handled.handler.runner
+    def __init__(self, replay: Replay, second_replay: Replay) -> None:
+        assert replay.answers is not None
+        assert second_replay.answers is not None
+        assert replay.handled.handler.runner is not None
+        self.after = replay.after
+        self._replay, self._answers = replay, replay.answers
+        self._second_replay, self._second_answers = second_replay, second_replay.answers
+        self._handled = replay.handled
+        self._runner = replay.handled.handler.runner
         self._readers = [method for method in self._runner.interface.methods.values() if method.is_read_only]
-        self._answers = new_answers()
-        self._replay = Replay(access, handled, after, resources, self._answers)
-        self._second_answers = new_answers()
-        self._second_replay = Replay(access, handled, after, resources, self._second_answers)
 
     async def advance(self, commit: HandlerCommit, number: int, stored: State) -> State:
         """Replay up to commit `number`, whose state is `stored`. Return the state to keep, or raise `Refusal`."""
@@ -94,13 +85,11 @@ class ActorReplay:
         raise Refusal(reason)
 
     def _changed_answer(self) -> str | None:
-        """Return the refusal for a stored answer that differs in the replay."""
         if self._answers.changed is None:
             return None
         return f"{self._answers.changed}: keep the answers of past calls, and {_STABLE_VALUES}"
 
     def _lost_answer(self, stored: State, state: State) -> str | None:
-        """Return the refusal for a changed field, if an answer is no longer stored."""
         if self._answers.lost is None or (fields := self._changed_fields(stored, state, ignores_added=True)) == []:
             return None
         change = "the stored state cannot be loaded" if fields is None else f"this one would change {fields[0]!r}"
@@ -127,9 +116,9 @@ class ActorReplay:
             body = pack_call(CALL, method.name, {})
             if method.signature.parameters or self._runner.may_wait(body):
                 return True
-            session = self._handled.session
+            read, resources = partial(self._runner.read, self._handled.session), self._replay.resources
             # `OWN` has no name, so a method that depends on its caller fails, and counts as telling the states apart.
-            outcomes = {await self._runner.read(session, state, body, self._resources, OWN) for state in (first, second)}
+            outcomes = {await read(state, body, resources, OWN) for state in (first, second)}
             if len(outcomes) > 1 or outcomes.pop().startswith(ERROR):
                 return True
         return False
@@ -140,8 +129,7 @@ class ActorReplay:
             old = self._load(stored)
         except UsageError:
             return None
-        data = data_of(stored)
-        return different_fields(old, self._load(state), data if ignores_added else None)
+        return different_fields(old, self._load(state), data_of(stored) if ignores_added else None)
 
     def _are_same(self, one: State, other: State) -> bool:
         return are_same(self._handled.handler.state, one, other)
@@ -152,8 +140,7 @@ class ActorReplay:
 
 def _replaced(fields: list[str], stored: State, state: State) -> list[str]:
     """Return those of the new state's `fields` that may replace a stored value, because they are stored or were renamed."""
-    old = data_of(stored)
-    new = data_of(state)
+    old, new = data_of(stored), data_of(state)
     if type(old) is dict and type(new) is dict and old.keys() <= new.keys() and {*fields} <= new.keys():
         return [name for name in fields if name in old]
     return fields
@@ -190,11 +177,13 @@ async def rebuild(client: Client, selections: Sequence[Selection], *, needs_stat
 
 async def _rebuild(client: Client, selection: Selection) -> RebuildReport:
     counts, refused = {True: 0, False: 0}, dict[str, str]()
-    sent = SentReplies(parts_of(client), selection.group.name)
+    parts, group = parts_of(client), selection.group.name
+    sent = SentReplies(parts, group)
 
     async def rebuild_one(session: str, access: PartitionAccess, names: GroupSessionNames) -> bool:
+        handled = HandledSession(session, names.commits(session), names.sender(session), selection.handler)
         try:
-            return await _SessionRebuild(access, names, selection.handler, session, sent, resources).run()
+            return await _SessionRebuild(access, names, handled, sent, resources).run()
         except Refusal:
             if access.links.has_ended(access.log):  # The replayed handler may have failed in a read of the ended log.
                 raise Divided from None
@@ -202,10 +191,7 @@ async def _rebuild(client: Client, selection: Selection) -> RebuildReport:
 
     async def work(session: str) -> None:
         try:
-            has_changed = await with_partition_for(
-                parts_of(client), selection.group.name, session, partial(rebuild_one, session)
-            )
-            counts[has_changed] += 1
+            counts[await with_partition_for(parts, group, session, partial(rebuild_one, session))] += 1
         except Refusal as refusal:
             refused[session] = str(refusal)
 
@@ -216,23 +202,15 @@ async def _rebuild(client: Client, selection: Selection) -> RebuildReport:
     return RebuildReport(counts[True], counts[False], dict(sorted(refused.items())))
 
 
+@dataclass
 class _SessionRebuild:
-    def __init__(
-        self,
-        access: PartitionAccess,
-        names: GroupSessionNames,
-        handler: Handler,
-        session: str,
-        sent: SentReplies,
-        resources: Resources,
-    ) -> None:
-        self._resources = resources
-        self._access = access
-        self._names = names
-        self._handled = HandledSession(session, names.commits(session), names.sender(session), handler)
-        self._sent = sent
-        self._replay: Replay | ActorReplay | None = None
-        self._obsolete_before = 0  # Once the new commit is stored, the state's chunks before this seq can be trimmed.
+    _access: PartitionAccess
+    _names: GroupSessionNames
+    _handled: HandledSession
+    _sent: SentReplies
+    _resources: Resources
+    _replay: Replay | ActorReplay | None = None
+    _obsolete_before: int = 0  # Once the new commit is stored, the state's chunks before this seq can be trimmed.
 
     async def run(self) -> bool:
         """Return whether the state has changed. Raises `Refusal`."""
@@ -282,7 +260,6 @@ class _SessionRebuild:
         return rebuilt
 
     async def _stored_form(self, state: State, commit: HandlerCommit, number: int) -> StoredState:
-        """Write the new state's chunks, if it needs any."""
         access, handled = self._access, self._handled
         if isinstance(state, bytes) and commit_bytes_of(state, access.limits) == len(state):
             return inline(state)
@@ -293,9 +270,10 @@ class _SessionRebuild:
         return write.stored(seqs)
 
     def _new_replay(self, after: int) -> Replay | ActorReplay:
-        handled = self._handled
+        access, handled = self._access, self._handled
+        new_replay = partial(Replay, access, handled, after, self._resources)
         if (runner := handled.handler.runner) is None:
-            return Replay(self._access, handled, after, self._resources)
+            return new_replay()
         archive = self._names.results(handled.session)
-        new_answers = partial(ReplayedAnswers, self._access, handled, runner.interface, archive, self._sent)
-        return ActorReplay(self._access, handled, after, self._resources, new_answers)
+        new_answers = partial(ReplayedAnswers, access, handled, runner.interface, archive, self._sent)
+        return ActorReplay(new_replay(new_answers()), new_replay(new_answers()))

@@ -102,11 +102,8 @@ class _Receiver:
         if run.first_seq > self.upto + 1 or self.size_bytes > bytes_max:
             self.clear()
         self.upto = run.first_seq + len(run.bodies) - 1
-        if (
-            run.sender_id.startswith(sender_prefix)
-            and is_handler_id(run.sender_id)
-            and not run.sender_id.endswith(MOVED_HANDLER_ID)
-        ):
+        is_handlers = run.sender_id.startswith(sender_prefix) and is_handler_id(run.sender_id)
+        if is_handlers and not run.sender_id.endswith(MOVED_HANDLER_ID):
             bodies = self.by_sender.setdefault(sender_of(run.sender_id), {})
             for n, body in enumerate(run.bodies, run.first_n):
                 bodies[rank_of(handler_sessions.identity_of(run.sender_id)), n] = None if run.kind != RUN else body
@@ -136,7 +133,8 @@ class SentReplies:
                 bodies |= {(rank_of(identity), n): body for n, body in enumerate(unsent, first_n)}
         # A later commit continues the numbers of `commit`, or uses its own number as a new identity.
         end = (rank_of(commit.identity), commit.next_n.get(target, 1)) if commit.next_n else (number + 1, 0)
-        return _until_edited(bodies[key] for key in sorted(bodies, reverse=True) if key < end)
+        newest_first = (bodies[key] for key in sorted(bodies, reverse=True) if key < end)
+        return iter(newest_first.__next__, None)  # It ends at an edited message.
 
     async def _read(self, session: str) -> _Receiver:
         receiver = self._receivers.get(session, _Receiver())
@@ -150,13 +148,6 @@ class SentReplies:
             receiver.upto = head
         self._receivers.put(session, receiver)
         return receiver
-
-
-def _until_edited(bodies: Iterator[bytes | None]) -> Iterator[bytes]:
-    for body in bodies:
-        if body is None:
-            return
-        yield body
 
 
 def are_equal(old: Any, new: Any, stored: Any = None) -> bool:
@@ -236,7 +227,7 @@ class ReplayedAnswers:
         self._access = access
         self._handled = handled
         self._interface = interface
-        self._results = StoredResults(access, archive)
+        self.results = StoredResults(access, archive)
         self._sent = sent
         self._calls: dict[tuple[str, str], _Calls] = {}  # By the receiver's session and method.
         self._replies_bytes = 0
@@ -244,15 +235,10 @@ class ReplayedAnswers:
 
     @property
     def outputs(self) -> bytes:
-        """A digest of all results and sends of the replay."""
         return self._outputs.digest()
 
-    async def follow(self, commit: HandlerCommit) -> None:
-        """Prepare for the events up to this commit."""
-        await self._results.follow(commit)
-
     async def has_failed(self, seq: int) -> bool:
-        return failure_in(await self._results.outcome_of(seq) or b"") is not None
+        return failure_in(await self.results.outcome_of(seq) or b"") is not None
 
     async def skipped(self, first: int, last: int) -> None:
         """Note that these messages had no effect. Their errors may have gone to a method that also receives replies."""
@@ -309,7 +295,7 @@ class ReplayedAnswers:
         return None if arguments is None else call._replace(arguments=arguments)
 
     async def _compare_result(self, seq: int, method: MethodInterface, result: CallResult) -> None:
-        original, outcome = await self._results.outcome_of(seq), result.results.get(seq)
+        original, outcome = await self.results.outcome_of(seq), result.results.get(seq)
         if original == outcome:
             return
         if original is not None and (ref := ref_of_outcome(original)) is not None:
@@ -367,7 +353,6 @@ def _receivers_of(call: CallMessage | None, sender_id: str) -> tuple[tuple[str, 
 
 
 def _outcome_in(reply: CallMessage | None) -> bytes | None:
-    """Return the value that a reply passes, as an outcome."""
     value = None if reply is None else next(iter(reply.arguments.values()), None)
     return VALUE + value if isinstance(value, bytes) else None
 

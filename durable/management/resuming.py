@@ -63,8 +63,6 @@ class Included(NamedTuple):
 
 
 class LeftOut(NamedTuple):
-    """The result for a closed call or a refusal that is not selected."""
-
     omission: Omission
 
 

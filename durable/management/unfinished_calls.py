@@ -118,7 +118,6 @@ class CallQuery:
             raise UsageError(f"a call cannot wait for {self.waits_for!r:.100}: {advice}")
 
     def selects(self, wait: str) -> bool:
-        """Return whether `waits_for` names this wait or its kind."""
         return self.waits_for in (wait, wait.partition(":")[0])
 
 

@@ -117,12 +117,10 @@ _WAITS: Final = {
 
 
 def awaited_by(branch: Branch) -> asyncio.Future[Any] | None:
-    """Return the future at which the branch is suspended."""
     return getattr(branch.task, "_fut_waiter", None)
 
 
 def is_blocked(branch: Branch) -> bool:
-    """Return whether the branch is at a future that has neither ended nor been cancelled."""
     return (future := awaited_by(branch)) is not None and not future.done()
 
 
@@ -232,12 +230,10 @@ def fail_join(branch: Branch, error: BaseException) -> None:
 
 
 def is_in_join(branch: Branch) -> bool:
-    """Return whether the branch waits in `gather` or `wait`."""
     if (future := awaited_by(branch)) is None or future.done():
         return False
-    return hasattr(future, "_children") or any(
-        one.f_code.co_name == "_wait" and _is_in_asyncio(one) for one in frames_of(branch.task)
-    )
+    is_in_wait = (one.f_code.co_name == "_wait" and _is_in_asyncio(one) for one in frames_of(branch.task))
+    return hasattr(future, "_children") or any(is_in_wait)
 
 
 def is_unwinding(branch: Branch) -> bool:
@@ -280,22 +276,18 @@ def is_async_work(work: Callable[[], Any]) -> bool:
 
 
 def module_of(task: asyncio.Task[Any]) -> str | None:
-    """Return the name of the module that defines the task's coroutine, or None if that has no frame."""
     frame = getattr(task.get_coro(), "cr_frame", None)
     return None if frame is None else str(frame.f_globals.get("__name__", ""))
 
 
 def own_frames(branch: Branch) -> list[FrameType]:
-    """Return the frames of the handler's own code in which the branch is suspended."""
     return [*filter(_is_own, frames_of(branch.task))]
 
 
 def own_variables(branch: Branch) -> list[Any]:
     """Return the values of the local variables in the branch's own code, which may be running."""
     is_running = branch.task is current_task()
-    frames = (
-        [frame for frame, _ in traceback.walk_stack(sys._getframe())] if is_running else _frames_with_generators(branch.task)
-    )
+    frames = [one for one, _ in traceback.walk_stack(sys._getframe())] if is_running else _frames_with_generators(branch.task)
     return [value for frame in filter(_is_own, frames) for value in frame.f_locals.values()]
 
 
@@ -305,7 +297,7 @@ def _is_own(frame: FrameType) -> bool:
 
 def has_returned(task: asyncio.Task[Any]) -> bool:
     """Return whether a finished task has a result. Unlike `Task.exception`, this does not count as seeing its exception."""
-    return not task.cancelled() and getattr(task, "_exception", None) is None
+    return not task.cancelled() and error_of(task) is None
 
 
 def release_error(task: asyncio.Task[Any]) -> None:
@@ -415,7 +407,7 @@ def _uncancel(weak: ref[asyncio.Task[Any]], notify: _Notify, /) -> int:
 
 def task_creator() -> str:
     frame = sys._getframe(2)
-    while frame.f_back is not None and frame.f_globals.get("__package__") == "asyncio":
+    while frame.f_back is not None and _is_in_asyncio(frame):
         frame = frame.f_back
     return str(frame.f_globals.get("__name__", ""))
 

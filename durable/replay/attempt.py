@@ -51,9 +51,8 @@ from trilogue.durable.replay.journal import (
     RequestOrigin,
     Subject,
 )
-from trilogue.durable.replay.look_ahead import LookAhead
 from trilogue.durable.replay.matching import Record, Wanted
-from trilogue.durable.replay.premises import Premises, asking_choice
+from trilogue.durable.replay.premises import LookAhead, Premises, asking_choice
 from trilogue.durable.replay.recorded_errors import lineage_in, restore, stand_in
 from trilogue.durable.replay.recorder import Recorder
 from trilogue.durable.replay.replay_order import BranchRequest, ReplayOrder
@@ -159,9 +158,8 @@ class Attempt:
             return self
         journal, branches, step = self.journal, self.branches, self._straight_step
         self.failures = failures = FailureRecords(self)
-        self.order = order = ReplayOrder(
-            journal, journal.in_order() if is_replay else (), branches, self._began_s, failures.timer_fires
-        )
+        recorded = journal.in_order() if is_replay else ()
+        self.order = order = ReplayOrder(journal, recorded, branches, self._began_s, failures.timer_fires)
         self.premises = Premises(self.recorder, order.line, self.host.session, is_replay=is_replay)
         self.stalls = Stalls(journal, branches, order, self.premises)
         order.on_stall = self.stalls.look
@@ -185,7 +183,6 @@ class Attempt:
 
     @cached_property
     def stalls(self) -> Stalls:
-        """What continues a replay whose next entry does not come."""
         return self.build_parts().stalls
 
     @cached_property
@@ -195,7 +192,6 @@ class Attempt:
 
     @cached_property
     def unwanted(self) -> UnwantedTasks:
-        """What ends the tasks that a branch has left behind."""
         return UnwantedTasks(self.journal, self.branches, self.order)
 
     @property
@@ -488,9 +484,8 @@ class Attempt:
         self.compensations.caught.append(error)
         stand_in(error, note=f"In an earlier attempt, {label} failed, and the handler continued with other work.")
         if revocation is not None:
-            stand_in(
-                error, note="To run it again, let the call go on anyway, or start it afresh: see `trilogue handlers retry`."
-            )
+            advice = "To run it again, let the call go on anyway, or start it afresh: see `trilogue handlers retry`."
+            stand_in(error, note=advice)
             self.premises.recurs(error, recorded, revocation)
 
     async def _await_cancellation(self, request: BranchRequest, recorded_s: float, label: str) -> None:
@@ -722,9 +717,8 @@ class FailureRecords(OpenFailures):
             self.discard(failure)
             self._recorder.add(failure.entry)
             if failure.inputs is not None:
-                self._recorder.add(
-                    JournalEntry(Kind.BASIS, self.next_failure(str(failure.subject)), 0, (None, *failure.inputs))
-                )
+                subject = self.next_failure(str(failure.subject))
+                self._recorder.add(JournalEntry(Kind.BASIS, subject, 0, (None, *failure.inputs)))
             if failure.follows_stop and failure.error is not None and failure.entry.kind == Kind.FAILED:
                 self._last_caught = failure.error, failure.entry
             if failure.error is not None:
@@ -734,7 +728,6 @@ class FailureRecords(OpenFailures):
                 self.replayed[failure.subject] = self.replayed.get(failure.subject, 0) + 1
 
     def next_failure(self, name: str) -> bytes:
-        """Return the subject of the `BASIS` of the step's next failure."""
         return b"%d %s" % (self.replayed.get(name, 0), name.encode(errors="surrogatepass"))
 
     def record_sleeps(self) -> None:

@@ -42,7 +42,6 @@ class LastAck:
         self._returned_s = now_s
 
     def expire(self) -> None:
-        """Note that the handler has waited for something."""
         self._returned_s = -math.inf
 
     def is_fresh(self, now_s: float, now_us: int, doubts: int) -> bool:

@@ -78,7 +78,6 @@ _enclosing: Final = ContextVar[tuple[AttemptTimeout, ...]]("attempt_timeouts", d
 
 
 def enclosing_timeouts() -> tuple[AttemptTimeout, ...]:
-    """Return the timeouts that apply to the running code."""
     return _enclosing.get()
 
 
@@ -111,7 +110,6 @@ class TimeoutHold:
                 one.count(0, -1)
 
     def restore(self) -> None:
-        """Undo one `lift`."""
         self._lifts -= 1
         if not self._lifts:
             for one in self._timeouts:

@@ -35,8 +35,6 @@ def _digest(*parts: object) -> bytes:
 
 @dataclass(slots=True, eq=False)
 class Branch:
-    """One task of an attempt."""
-
     id: bytes
     task: asyncio.Task[Any] | None
     parent: Branch | None = None
@@ -103,11 +101,9 @@ class BranchTimer:
         return _digest(self.branch.id, self._position)
 
     def when(self) -> float:
-        """Return the due time on the loop's clock."""
         return self._handle.when()
 
     def cancelled(self) -> bool:
-        """Return whether the timer will not fire any more."""
         return self.is_done
 
     def cancel(self) -> None:
@@ -117,13 +113,11 @@ class BranchTimer:
             self._unlist()
 
     def restart(self) -> None:
-        """Let the whole delay begin again."""
         self._handle.cancel()
         self.is_due = False
         self._handle = asyncio.get_running_loop().call_later(self.delay_s, self._come_due)
 
     def fire(self) -> None:
-        """End the sleep, or let the timeout expire."""
         if self.is_done:
             return
         self.cancel()
@@ -214,7 +208,6 @@ class Branches:
             self.cancelled[branch] = CancelledAt(self.ticks, asyncio.Event())
 
     def passed_cancellation(self, branch: Branch) -> None:
-        """Note that the branch is not in a request in which it was cancelled."""
         if (cancellation := self.cancelled.pop(branch, None)) is not None:
             cancellation.ended.set()
 

@@ -36,7 +36,6 @@ class ValueWrite(NamedTuple):
 
 
 def check_arguments(session: str, method: str, arguments: Arguments) -> None:
-    """Raise `MessageTooLarge` if the arguments of this call exceed the limit of all values."""
     if (size_bytes := sum(map(len, arguments.values()))) > VALUE_BYTES_MAX:
         raise arguments_too_large(session, method, size_bytes)
 
@@ -117,7 +116,6 @@ class CallValues:
     # ------------------------------------------------------------------ writing
 
     def discard(self, reference: Arguments) -> None:
-        """Free the `detached` arguments of a call that will not leave."""
         packed = reference[large_values.LARGE_ARGUMENTS]
         assert isinstance(packed, bytes)
         self._take(large_values.unpack_ref(packed))

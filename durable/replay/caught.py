@@ -82,7 +82,6 @@ class OpenFailures:
         self._by_holder.clear()
 
     def held_above(self, branch: Branch) -> list[OpenFailure]:
-        """Return the failures that the branch or its ancestors hold."""
         return [failure for holder in branch.lineage() for failure in self._by_holder.get(holder, ())]
 
     def branch_ended(self, branch: Branch) -> None:

@@ -47,9 +47,8 @@ class PatchingCode(NamedTuple):
 
     def names(self) -> set[str]:
         listings = ([*dis.get_instructions(code)] for code in self.functions)
-        calls = (
-            three for one in listings for three in zip(one, one[1:], one[2:], strict=False) if three[0].argval == "patched"
-        )
+        triples = (three for one in listings for three in zip(one, one[1:], one[2:], strict=False))
+        calls = (three for three in triples if three[0].argval == "patched")
         return {name.argval for _, name, call in calls if (name.opname, call.opname) == ("LOAD_CONST", "CALL")}
 
 
@@ -143,7 +142,6 @@ class FormerNames:
         self._recorded_as = dict(attempt.journal.renamed)
 
     def of_step(self, name: str, former: Sequence[str]) -> str:
-        """Return the name under which the step is recorded, or will be."""
         journal = self._attempt.journal
         candidates = [name, *self.candidates(STEP, name, former)]
         found = next((one for one in candidates if one in journal.requested or journal.get(RETURNED, one)), None)

@@ -126,10 +126,8 @@ def continued(
 
 def going_on(journal: CallJournal) -> list[JournalEntry]:
     """Return the entries that let a parked call go on anyway. If its journal ends with an interruption, it still must."""
-    return [
-        JournalEntry(Kind.CHOSEN, "", 0, Choice.ANYWAY),
-        *(one for one in journal.entries[-1:] if one.kind == Kind.INTERRUPTED),
-    ]
+    interruption = [one for one in journal.entries[-1:] if one.kind == Kind.INTERRUPTED]
+    return [JournalEntry(Kind.CHOSEN, "", 0, Choice.ANYWAY), *interruption]
 
 
 def may_start_afresh(journal: CallJournal) -> bool:

@@ -110,10 +110,8 @@ class Inputs:
         if stored.digest is not None:
             from trilogue.values.comparing.old_step_inputs import labels_that_differ  # It imports pydantic.
 
-            labels, recorded = (
-                labels_that_differ(self._reader, work, exempt.names, self._is_alone(), stored.digest),
-                stored.preview,
-            )
+            labels = labels_that_differ(self._reader, work, exempt.names, self._is_alone(), stored.digest)
+            recorded = stored.preview
         else:
             differs = stored.arguments and differs_from_checksum(work, stored.arguments, self._surroundings)
             labels, recorded = [] if differs else None, "other inputs, of which its record has only a checksum"

@@ -257,9 +257,8 @@ class CallJournal:
         if len(self.requested) + requests > limits.journal_requests_max or (requests and len(self.entries) > ENTRIES_MAX):
             raise CallTooLong(f"a call may have {limits.journal_requests_max:,} steps and awaited calls: {_ADVICE_ON_LENGTH}")
         if self.size_bytes + size_bytes > limits.journal_bytes_max:
-            raise CallTooLong(
-                f"the steps and awaited calls of one call may take {limits.journal_bytes_max:,} bytes: {_ADVICE_ON_LENGTH}"
-            )
+            text = f"the steps and awaited calls of one call may take {limits.journal_bytes_max:,} bytes"
+            raise CallTooLong(f"{text}: {_ADVICE_ON_LENGTH}")
 
     def origin_of(self, subject: Subject) -> RequestOrigin:
         entry = self.get(Kind.REQUESTED, subject)
@@ -328,8 +327,6 @@ def is_own_refusal(error: BaseException, of_steps: Container[int]) -> bool:
 
 
 class Compensations:
-    """The errors that one attempt has compensated."""
-
     def __init__(self) -> None:
         self.caught: list[BaseException] = []  # The errors of requests after which the method has gone on.
         self._compensated: dict[int, BaseException] = {}  # By their ids, because an exception need not be hashable.

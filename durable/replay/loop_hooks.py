@@ -103,7 +103,6 @@ class Scope:
         return None if branch is None or branch.is_inside else branch
 
     def note_task(self, task: asyncio.Task[Any]) -> None:
-        """Note that it is decided whether this task is a branch."""
         if self._seen is None:
             self._seen = WeakSet()
         self._seen.add(task)
@@ -136,11 +135,9 @@ def install(loop: asyncio.AbstractEventLoop) -> None:
 
 def _new_set(members: Iterable[Any] = ()) -> set[Any]:
     scope = _scope.get()
-    return (
-        set(members)
-        if scope is None or scope.running_branch() is None
-        else asyncio_internals.in_one_order(members, arguments_of)
-    )
+    if scope is None or scope.running_branch() is None:
+        return set(members)
+    return asyncio_internals.in_one_order(members, arguments_of)
 
 
 def _set_timer(

@@ -127,8 +127,6 @@ class Record(Described):
 
 @dataclass(slots=True, eq=False)
 class Wanted(Described):
-    """A request that looks for its record."""
-
     record: Record | None = None
 
     @property

@@ -194,9 +194,8 @@ class Steps:
         attempt, use, request = self.attempt, self._use_of(name, work), None
         use.is_running, use.exempt = True, exempt
         try:
-            request = attempt.begin_request(
-                name, in_step.get(), use.last is not None and self._repeats(work, exempt, *use.last)
-            )
+            is_repetition = use.last is not None and self._repeats(work, exempt, *use.last)
+            request = attempt.begin_request(name, in_step.get(), is_repetition)
             attempt.identify(request, name)
             if not use.has_returned and name in attempt.journal.failures:
                 self._compare(name, work, attempt.failures.next_failure(name))

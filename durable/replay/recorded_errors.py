@@ -120,7 +120,6 @@ def original_of(error: BaseException) -> BaseException | None:
 
 
 def with_originals(error: BaseException | None) -> Iterator[BaseException]:
-    """Yield the error, its original, and so on."""
     while error is not None:
         yield error
         error = original_of(error)
@@ -152,9 +151,8 @@ def _revealed(error: Any, copies: dict[int, BaseException], depth: int) -> Any:
     context = next((one.__context__ for one in layers if one.__context__ is not None), None)
     copy.__cause__, copy.__context__ = _revealed(cause, copies, depth + 1), _revealed(context, copies, depth + 1)
     copy.__suppress_context__ = original.__suppress_context__ and not is_stand_in(original)
-    copy.__notes__ = [
-        note for one in layers for note in (*vars(one).get("__notes__", ()), *getattr(vars(one), "__notes__", ()))
-    ]
+    notes = ((*vars(one).get("__notes__", ()), *getattr(vars(one), "__notes__", ())) for one in layers)
+    copy.__notes__ = [note for some in notes for note in some]
     frames = None
     for layer in layers:
         entries = [*entries_of(layer.__traceback__)]

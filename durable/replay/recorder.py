@@ -125,7 +125,7 @@ def journal_of(steps: Mapping[str, bytes], logged: Sequence[bytes] = ()) -> Call
 class Recorder:
     """The journal of one attempt. `room_bytes` returns how much the next commit has left for it."""
 
-    is_looking_ahead = False  # If so, it records only work that had begun before (``look_ahead``).
+    is_looking_ahead = False  # If so, it records only work that had begun before (``premises``).
 
     def __init__(
         self,

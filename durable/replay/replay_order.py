@@ -94,7 +94,6 @@ class ReplayOrder:
     # ------------------------------------------------------------------ requests
 
     def place_for(self, request: BranchRequest) -> int:
-        """Return the place of something that happens to the request now."""
         if request.is_nested:
             return 0
         if request.is_inserted and self.recorded:
@@ -148,7 +147,6 @@ class ReplayOrder:
         self.wake(request)
 
     def wake(self, request: BranchRequest) -> None:
-        """End the deferral of a request."""
         wake_future(self.deferred.pop(request))
         self.stir()
 
@@ -174,7 +172,6 @@ class ReplayOrder:
         self.stir()
 
     def enqueue_timer(self, timer: BranchTimer) -> None:
-        """Let a due timer fire after the outcomes that have already arrived."""
         entry = JournalEntry(Kind.FIRED, timer.id, self._journal.next_place(), False)
         self.line[entry] = None
         self._hold_timer(timer, entry)
@@ -187,7 +184,6 @@ class ReplayOrder:
         self.stir()
 
     def resume_timeouts(self, branch: Branch) -> None:
-        """Let the paused timeouts around a branch run."""
         for timer in [timer for one in branch.lineage() for timer in one.timers]:
             if timer.is_held and not timer.is_sleep and self.timers[timer] is None:
                 self._resume(timer)
@@ -224,7 +220,6 @@ class ReplayOrder:
         self.stir()
 
     def stir(self) -> None:
-        """Note that a branch has done something."""
         self._quiet = 0
         if self.waiters or self.deferred or self.timers or (self.has_waits and not self.recorded):
             self._start_ticking()
@@ -335,7 +330,6 @@ class SharedWork:
         return woken
 
     def end(self) -> None:
-        """Wake the branches that have joined, in their order."""
         self.is_running = False
         if self._joined is not None:
             _wake(self._joined)

@@ -86,7 +86,6 @@ class _Digests(NamedTuple):
 
 
 def _inputs_of(value: Any, label: str = "its function", *, is_argument: bool = False, depth: int = 0) -> Iterator[WatchedValue]:
-    """Yield the value, or what it has captured if it is a function."""
     cls = type(value)
     if cls is partial:
         yield from _inputs_of(value.func, label, depth=depth)
@@ -251,23 +250,22 @@ class StepChanges:
         """Return whether the other branches do nothing until the next outcome is given to one of them."""
         branches = self._attempt.branches
         others = (one for one in branches.by_task.values() if one is not branches.current())
-        return not any(
-            (one.is_held and not is_blocked(one))
-            if one.is_inside
-            else ended_joins(one.task) or (waiting_of(one, branches) is Waiting.OTHER)
-            for one in others
-        )
+
+        def may_act(one: Branch) -> bool:
+            if one.is_inside:
+                return one.is_held and not is_blocked(one)
+            return bool(ended_joins(one.task)) or waiting_of(one, branches) is Waiting.OTHER
+
+        return not any(map(may_act, others))
 
     def _position(self) -> int:
-        """Return a checksum of how far the branches have come."""
         return sum(crc32(one.id, one.outcomes) for one in self._attempt.branches.by_task.values())
 
     def record(self) -> None:
         """Add the digests of the values in doubt to the journal, because the call is suspended."""
         earlier = self._attempt.journal.get(Kind.DIGESTS, "")
-        if (found := self._digests([*self._in_doubt.values()], self._surroundings.reachable)) or (
-            earlier and _Digests(*earlier.value).step
-        ):
+        found = self._digests([*self._in_doubt.values()], self._surroundings.reachable)
+        if found or (earlier and _Digests(*earlier.value).step):
             self._add(found)
 
     def _digests(self, in_doubt: list[tuple[str, WatchedValue]], find_outside: Callable[[], set[int]]) -> list[tuple[Any, ...]]:

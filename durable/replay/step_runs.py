@@ -93,7 +93,6 @@ class WorkingStep:
 
 
 def _steps_in(task: asyncio.Task[Any]) -> Iterator[WorkingStep]:
-    """Yield the steps that are at work in the task, innermost first."""
     step: WorkingStep | None = getattr(task, "trilogue_last_step", None)
     while step is not None:
         if step.task is task:
@@ -221,8 +220,7 @@ class WithOwnVariables:
 
 
 class RunListener(Protocol):
-    def step_began(self, run: StepRun) -> None:
-        """Note that a step's work begins."""
+    def step_began(self, run: StepRun) -> None: ...
 
     def step_reused(self, run: StepRun) -> None:
         """Note that a step within another one returns its recorded result."""

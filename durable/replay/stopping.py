@@ -69,7 +69,6 @@ class Compensation:
             self._cancel(running)
 
     async def before_work(self, branch: Branch) -> None:
-        """Wait for the cancelled branches that this branch has created."""
         await self._join(branch, self._owner_of(branch))
 
     async def await_branches(self) -> None:

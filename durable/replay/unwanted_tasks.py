@@ -56,7 +56,6 @@ class UnwantedTasks:
                 self._cancel_if_idle(orphan)
 
     def request_ended(self, branch: Branch) -> None:
-        """Cancel the orphan whose last step this was."""
         for one in branch.lineage() if self._orphans else ():
             if one.is_orphan:
                 self._cancel_if_idle(one)

@@ -16,6 +16,7 @@ import asyncio
 import inspect
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
+from dataclasses import dataclass
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
@@ -47,26 +48,22 @@ class Woken(NamedTuple):
     seen: bytes | None = None  # What validators or factories have made of the value (`Parameter.dump_seen`).
 
 
+@dataclass(eq=False)
 class WaitRunner:
-    """Runs and replays waits. `wait` waits until a future is done, or until a time unless that is 0. It may end early.
+    """Runs and replays waits. `_wait` waits until a future is done, or until a time unless that is 0. It may end early.
 
-    `wait` finishes that future before it waits for anything else, such as the call's permit. `held` returns the
-    target of a one-way send that has not left, or None.
+    `_wait` finishes that future before it waits for anything else, such as the call's permit.
     """
 
-    def __init__(
-        self,
-        attempt: Attempt,
-        wait: Callable[[asyncio.Future[None], int], Awaitable[None]],
-        held: Callable[[], str | None],
-        former_names: FormerNames,
-    ) -> None:
+    _attempt: Attempt
+    _wait: Callable[[asyncio.Future[None], int], Awaitable[None]]
+    _held: Callable[[], str | None]  # Returns the target of a one-way send that has not left, or None.
+    _former_names: FormerNames
+
+    def __post_init__(self) -> None:
+        attempt = self._attempt
         self.woken_us = 0  # When the last wait ended.
-        self._attempt = attempt
         self._machine = attempt.machine
-        self._wait = wait
-        self._held = held
-        self._former_names = former_names
         self._may_hold = False  # Whether the journal shows an earlier wait with a held send.
         self._matcher = WaitMatcher(attempt.journal)
         self._asked: set[str] = set()
@@ -149,9 +146,8 @@ class WaitRunner:
     async def _identify(self, request: BranchRequest, wait: OpenWait) -> bytes:
         attempt, order = self._attempt, self._attempt.order
         kind = SLEEP if wait.is_sleep else SIGNAL
-        name = request.wait = wait_name(
-            kind, self._recorded_name(kind, wait) if wait.former or attempt.journal.renamed else wait.name
-        )
+        recorded = self._recorded_name(kind, wait) if wait.former or attempt.journal.renamed else wait.name
+        name = request.wait = wait_name(kind, recorded)
         subject = self._matcher.own_subject(name, request.branch.id)
         if self._matcher.may_be_moved(subject):
             await attempt.seek(request)
@@ -246,7 +242,6 @@ class WaitRunner:
             wake_future(self._woken.get(wait))
 
     def _held_send(self) -> UsageError | None:
-        """Return the error for waiting while a one-way send is held, if that applies."""
         if self._may_hold or (target := self._held()) is None:
             return None
         text = f"{self._attempt.host.session!r} waits, but what it has sent to {target!r} would leave only when it ends"

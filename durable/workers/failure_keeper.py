@@ -1,4 +1,4 @@
-"""Executes the dispatcher's effects for failed calls (``rules.endings``)."""
+"""Executes the dispatcher's effects for failed calls (``rules.failed_events``)."""
 
 import asyncio
 from functools import partial
@@ -25,7 +25,7 @@ from trilogue.durable.replay.continuing import afresh, continued, may_start_afre
 from trilogue.durable.replay.recorder import journal_of
 from trilogue.durable.workers.awaiting.left_children import abandon_children
 from trilogue.durable.workers.rules.effects import CloseFailuresEffect, FindChainEffect, KeepFailureEffect, PublishNoteEffect
-from trilogue.durable.workers.rules.endings import InheritedWork, ResumedLongAgo, called_off, lost_chain, without_chain
+from trilogue.durable.workers.rules.failed_events import InheritedWork, ResumedLongAgo, called_off, lost_chain, without_chain
 
 WRITERS_MAX: Final = 32  # Each has a sender id, which the sessions remember forever.
 
@@ -39,7 +39,6 @@ class FailureKeeper:
         self._notes = NotesCache(ActorFailures)
 
     async def keep(self, effect: KeepFailureEffect, access: PartitionAccess, names: GroupSessionNames) -> FailureNote:
-        """Write the failure's work, and return its note."""
         session = effect.handled.session
         async with self._writers:
             note, entry = await keep_work(access, names, session, effect.ended, effect.handled.number)
@@ -82,10 +81,9 @@ class FailureKeeper:
                     await publish(access, names, actor.session, failure.followed_by(NoteKind.HANDLED))
 
         async def close_actor(some: list[FailedChild]) -> None:
+            once = partial(with_partition_for, parts, some[0].group, some[0].session, partial(close_some, some))
             async with self._writers:
-                await retry_forever(
-                    partial(with_partition_for, parts, some[0].group, some[0].session, partial(close_some, some))
-                )
+                await retry_forever(once)
 
         by_actor: dict[str, list[FailedChild]] = {}
         for child in effect.children:

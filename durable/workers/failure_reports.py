@@ -135,7 +135,6 @@ class StepFailures:
         return self._reported or ()
 
     def listed(self) -> FailingSteps | None:
-        """Return the steps that a claim would list now, if any are failing."""
         steps = [one.step for one in islice(self._failing.values(), LISTED_STEPS_MAX)]
         while len(steps) > 1 and len(pack(steps)) > LISTED_BYTES_MAX:
             steps.pop()

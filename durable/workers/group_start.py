@@ -55,13 +55,6 @@ COMPARE_AFTER_S: Final = 1.0
 PAGE_SESSIONS: Final = 128
 
 
-class _Beginning(NamedTuple):
-    """Where a group begins in a partition: after `frame`, and in the sessions of `busy` already after those seqs."""
-
-    frame: int
-    busy: Mapping[str, int] = {}
-
-
 async def begin_group(client: Client, group: Group, warn: Callable[[str, str], None]) -> bool:
     """Write the group's first checkpoint in each partition that has none. Return whether any had none. Raises `UsageError`."""
     time_us = check_since(group.begin)[0] if isinstance(group.begin, datetime) else None
@@ -74,7 +67,7 @@ async def begin_group(client: Client, group: Group, warn: Callable[[str, str], N
             await _trim_removed_results(access, names, number)
         if is_new := not number or body == REMOVED:
             if time_us is None:
-                frame, busy = _Beginning(await access.committed() if group.begin == "now" else 0)
+                frame, busy = await access.committed() if group.begin == "now" else 0, dict[str, int]()
             else:
                 frame, busy = await _beginning(group, access, time_us)
             first = Checkpoint(frame, wall_us() // SPAN_US, busy, group.patterns, frame, listed_since=ALWAYS_LISTED)
@@ -89,8 +82,11 @@ async def begin_group(client: Client, group: Group, warn: Callable[[str, str], N
     return any(await with_all_partitions(parts_of(client), group.name, lambda each: asyncio.gather(*starmap(begin, each))))
 
 
-async def _beginning(group: Group, access: PartitionAccess, time_us: int) -> _Beginning:
-    """Find the time in a partition. It may fall within a frame, whose later messages the group must handle."""
+async def _beginning(group: Group, access: PartitionAccess, time_us: int) -> tuple[int, dict[str, int]]:
+    """Return the frame after which the group begins, and the seqs after which some sessions begin earlier.
+
+    The time may fall within a frame, whose later messages the group must handle.
+    """
     source = _source_of(access)
     start = (await from_time(access.links, access.parts.bulk, access.log, await source.marked_span(START), time_us)).span.start
     last, busy = start.last_frame_read, dict[str, int]()
@@ -99,7 +95,7 @@ async def _beginning(group: Group, access: PartitionAccess, time_us: int) -> _Be
             if group.handler_of(session) is not None:
                 busy.setdefault(session, seq - 1)
     # If no checkpoint can list those sessions, handling the frame's few older messages is better than losing newer ones.
-    return _Beginning(last, busy) if 2 * len(pack(busy)) <= CHECKPOINT_BYTES_MAX else _Beginning(last - 1)
+    return (last, busy) if 2 * len(pack(busy)) <= CHECKPOINT_BYTES_MAX else (last - 1, {})
 
 
 async def _has_begun_elsewhere(group: Group, access: PartitionAccess, checkpoint: Checkpoint, time_us: int) -> bool:
@@ -152,10 +148,6 @@ async def read_notices(access: PartitionAccess, names: GroupSessionNames, worker
     return {notice.worker: notice for notice in await _all_notices(access, names) if notice.worker in workers}
 
 
-async def noticed_patterns(access: PartitionAccess, names: GroupSessionNames) -> set[str]:
-    return {pattern for notice in await _all_notices(access, names) for pattern in notice.patterns}
-
-
 async def _all_notices(access: PartitionAccess, names: GroupSessionNames) -> list[Notice]:
     runs = await access.whole(names.workers, (await access.heads([names.workers]))[names.workers])
     return [Notice(*unpack(body)[: len(Notice._fields)]) for run in runs for body in run.bodies]
@@ -191,7 +183,6 @@ class Notices:
                 self._changed.set()
 
     def hold_back(self, descriptions: Iterable[str]) -> None:
-        """Publish which work the worker holds back now."""
         if (held_back := sorted({*descriptions})[:HELD_BACK_LINES_MAX]) != self._held_back:
             self._held_back = held_back
             self._changed.set()
@@ -222,9 +213,8 @@ class Notices:
 async def check_renames(client: Client, group: Group) -> None:
     """Raise `UsageError` if the rules refuse the worker. Nothing is written."""
     own = [one.runner.interface.name for one in group.handlers if one.runner is not None]
-    dropped = [
-        one for one in dropped_classes((await read_catalogue(client)).entries, group.name, own) if one not in group.retired
-    ]
+    catalogue = await read_catalogue(client)
+    dropped = [one for one in dropped_classes(catalogue.entries, group.name, own) if one not in group.retired]
 
     async def check(partitions: list[Partition]) -> None:
         for name in dropped:
@@ -264,7 +254,7 @@ async def _check_past(group: Group, first: Partition, access: PartitionAccess, n
         checkpoint = checkpoint_of(body, wall_us())
         known = {*checkpoint.patterns, *(pattern for part in checkpoint.parts for pattern in part.patterns)}
         if not known.issuperset(group.patterns):  # The checkpoint may be from before a deploy, or from a rollback.
-            known |= await noticed_patterns(*first)
+            known |= {pattern for notice in await _all_notices(*first) for pattern in notice.patterns}
         new = [one for one in group.handlers if not any(covers(pattern, one.pattern) for pattern in known)]
     else:
         return  # Retention has removed the checkpoint, so nothing says which patterns are new.

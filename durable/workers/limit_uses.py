@@ -62,7 +62,6 @@ class OwnUse:
 
     @property
     def is_recent(self) -> bool:
-        """Whether the use's lead has not ended."""
         return self.lead_s == math.inf
 
     def __call__(self) -> None:
@@ -70,7 +69,6 @@ class OwnUse:
         self.owner._release(self)
 
     def refund(self) -> None:
-        """End a use that has made no request, and take back its cost."""
         self._tell_end()
         if not self.is_refunded:
             self.is_refunded = True
@@ -94,12 +92,10 @@ class OwnUse:
         return True
 
     def unpin(self) -> None:
-        """Let the cost count as if the use began now."""
         self.pins -= 1
         self.owner._restart(self)
 
     def cancel_overdue(self) -> None:
-        """Cancel the timer that sets the expiry of a slow use."""
         if self.overdue is not None:
             self.overdue.cancel()
             self.overdue = None
@@ -233,7 +229,6 @@ class LimitUses:
             self._await_lead([use], use.began_s, LEAD_TURNS)
 
     def _await_lead(self, uses: list[OwnUse], began_s: float, turns: int) -> None:
-        """Measure the use's *lead*."""
         if turns:
             self._loop.call_soon(self._await_lead, uses, began_s, turns - 1)
             return

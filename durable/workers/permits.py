@@ -36,8 +36,6 @@ NAMED_LIMITS_MAX: Final = 10_000
 
 
 class AwaitedPool:
-    """The shell of a `pool`."""
-
     def __init__(self, pool: PlacePool) -> None:
         self.pool = pool
         self._waiters: dict[PlaceTicket, asyncio.Future[None]] = {}
@@ -136,27 +134,19 @@ class Permit:
 
 
 class Permits:
-    """One worker's permits, for all its partitions.
-
-    `token` identifies the worker to the permit table.
-    """
+    """One worker's permits, for all its partitions. `token` identifies the worker to the permit table."""
 
     def __init__(self, group: Group, links: Links, token: bytes, limits: Limits, tasks: Tasks) -> None:
         self._links = links
         self._token = token
         self._limits = limits
-        self._by_pattern = {
-            one.pattern: _CappedClass(
-                f"{group.name}/{one.runner.interface.name}", one.runner.concurrency, one.runner.lend_permits
-            )
-            for one in group.handlers
-            if one.runner is not None and one.runner.concurrency is not None
-        }
-        self._by_pattern |= {
-            one.pattern: _CappedClass(f"{group.name}:{one.pattern}", one.concurrency, None)
-            for one in group.handlers
-            if one.concurrency is not None
-        }
+        self._by_pattern: dict[str, _CappedClass] = {}
+        for one in group.handlers:
+            if one.concurrency is not None:
+                self._by_pattern[one.pattern] = _CappedClass(f"{group.name}:{one.pattern}", one.concurrency, None)
+            elif (runner := one.runner) is not None and runner.concurrency is not None:
+                name = f"{group.name}/{runner.interface.name}"
+                self._by_pattern[one.pattern] = _CappedClass(name, runner.concurrency, runner.lend_permits)
         self._by_name = {one.name: one for one in self._by_pattern.values()}
         self._loop = asyncio.get_running_loop()
         self._connection: Connection | None = None  # The connection to which the `received` counters apply.

@@ -101,7 +101,6 @@ class ValueTransfers:
         self._freed = asyncio.Event()
 
     async def read[T](self, wanted: ValueRead[T]) -> T | None:
-        """Return the value, or None if it is not stored."""
         # A replay must not see the read's tasks and timers. A task's result would stay in memory while the method runs.
         found: list[T | None] = []
         await Context().run(self._tasks.spawn, self._read(wanted, found.append), "trilogue-value")
@@ -173,7 +172,6 @@ class HeldValues:
         self.values: dict[tuple[str, bytes], _HeldValue] = {}
 
     def respond(self, session: str, step: TransferStep, is_restricted: bool) -> bytes:
-        """Return the response to a PUT, a GET or a DROP."""
         key = session, step.token
         if step.action == PUT and not step.piece and not is_restricted and 0 < step.size_bytes <= 2 * VALUE_BYTES_MAX:
             if self._is_full(_ValuePool.BODIES):
@@ -210,7 +208,6 @@ class HeldValues:
         return self._is_full(pool) and any(one.pool is pool and one.method == method for one in self.values.values())
 
     def hold(self, session: str, token: bytes, method: str, outcome: bytes, is_restricted: bool) -> bytes:
-        """Hold an outcome if there is room, and return the response to its call."""
         if self._is_full(pool := _pool_of(is_restricted)):
             return BUSY
         self.values[session, token] = _HeldValue(pool, outcome, method)

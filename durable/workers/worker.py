@@ -345,14 +345,7 @@ class _PartitionWorker:
         )
         self._executors = self._effect_table()
         read_only = ReadOnlyServer(
-            group,
-            names,
-            self._access,
-            self.tasks,
-            self._dispatcher.cached_state,
-            worker.permits,
-            worker.resources,
-            worker.states,
+            group, access, self.tasks, self._dispatcher.cached_state, worker.permits, worker.resources, worker.states
         )
         access.links.link(access.log).on_asked = lambda *items: read_only_context.run(read_only.asked, *items)
         access.links.link(access.log).on_contested = worker.on_contested
@@ -369,7 +362,6 @@ class _PartitionWorker:
         self.end()
 
     async def finish(self) -> None:
-        """Give up the partition, and wait for the running calls."""
         names = self._names
         leave = partial(self._access.links.ask, self._access.log, lambda _: None, wire.Dismiss(names.group, True))
         self.tasks.spawn(retry_forever(leave), "trilogue-leave")
@@ -579,7 +571,7 @@ class _PartitionWorker:
             needs_task = True
         if needs_task or not self._dispatcher.begin_call(effect):
             self._turns.task_started()
-            party = self._dispatcher.call_detached(effect)
+            party = self.scheduler.detach(effect)
             self._calls.start(*self._worker.permits.for_effect(effect, party), party, read)
         else:
             self._call_at_once(effect)

@@ -135,7 +135,6 @@ class WorkerThread:
     def __init__(
         self, group: Group, client: Client, place: int = 0, places: int = 1, wrap_step: StepWrapper | None = None
     ) -> None:
-        """Start the thread, which opens `client`."""
         require_real_threads("a worker")
         self.ready: Future[None] = Future()
         self.ended: Future[None] = Future()

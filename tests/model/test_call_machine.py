@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 import pytest
 from state_space import Violation, reachable
 
+from invariants import validate_call
 from source_patches import patched
 from trilogue.actors.protocol.invariants import InvariantBroken
 from trilogue.commits.commit import HandlerCommit
@@ -166,7 +167,7 @@ def steps(now):
 
 
 def check(now):
-    now.machine.validate()
+    validate_call(now.machine)
     if [*now.received] != JOBS[: len(now.received)]:
         raise Violation("order: a signal was received twice, or has overtaken another")
     has_job = sum(one != STOP for one in now.stored[: now.told]) > len(now.received)

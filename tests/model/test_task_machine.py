@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 import pytest
 from state_space import Violation, reachable
 
+import invariants
 from source_patches import patched
 from trilogue.actors.protocol.invariants import InvariantBroken
 from trilogue.durable.call_machine import CallMachine
@@ -100,7 +101,7 @@ def steps(now):
 def check(now):
     if now.task.has_begun and not now.call.is_over:
         check_needs(now, *NEEDS[now.task.stage])
-    now.call.validate()
+    invariants.validate_call(now.call)
 
 
 def check_needs(now, slot, permit):
@@ -134,7 +135,7 @@ def test_each_mistake_in_the_needs_is_found(race):
     violation, function, *change = REMOVED[race]
     with (
         patched(TaskMachine, function, [change]),
-        patched(CallMachine, "validate", [("self.task.validate()", "pass")]),
+        patched(invariants, "validate_call", [("validate_task(call.task)", "pass")]),
         pytest.raises(Violation, match=f"^{violation}: "),
     ):
         reachable(World(keeps_permit=True), steps, check)

@@ -95,9 +95,7 @@ def class_named(name: str, fits: Callable[[type], bool] = lambda _: True) -> typ
         found = _known.get(name)
         if found is None or _is_replaced(found):
             is_removed = found is not None and module != "__main__" and module in sys.modules  # By a later deploy.
-            found = _search(
-                module, qualname, lambda cls: fits(cls) and not (is_removed and cls.__module__ == module), is_removed
-            )
+            found = _search(module, qualname, fits, is_removed)
             _remember(name, found)
     if hasattr(found, "__del__"):
         raise BadValue(f"{qualname} has a finalizer, so it cannot be stored")
@@ -116,9 +114,8 @@ def imported_class(name: str, fits: Callable[[type], bool]) -> type:
     A step may have imported the module within its function, and a replay does not run that step.
     """
     module, _, qualname = name.partition(":")
-    if module in sys.modules and (
-        module in sys.stdlib_module_names or not is_own_package(globals_of(module).get("__package__"))
-    ):
+    is_library = module in sys.stdlib_module_names or not is_own_package(globals_of(module).get("__package__"))
+    if module in sys.modules and is_library:
         with suppress(ImportError):  # This waits for a step's thread that is importing the library. A program may never finish.
             importlib.import_module(module)
     try:
@@ -179,15 +176,15 @@ def _search(module: str, qualname: str, fits: Callable[[type], bool], is_removed
         return exact[0]
     if not exact and len(in_script := [cls for cls in namesakes if "__main__" in (module, cls.__module__)]) == 1:
         return in_script[0]
-    others = [cls for cls in namesakes if _may_have_left(cls, module) and fits(cls) and not _is_replaced(cls)]
+    others = [cls for cls in namesakes if _may_have_left(cls, module) and not (is_removed and cls.__module__ == module)]
+    others = [cls for cls in others if fits(cls) and not _is_replaced(cls)]
     moved = {cls.__module__: cls for cls in (*reversed(others), *filter(is_importable, others))}  # The best of each module.
     if moved and _is_only_unimported(module):
-        raise BadValue(
-            f"the class {module}.{qualname} is not loaded: import {module} where the handler is defined, or delete it"
-        )
+        advice = f"import {module} where the handler is defined, or delete it"
+        raise BadValue(f"the class {module}.{qualname} is not loaded: {advice}")
+    if len(moved) == 1:
+        return moved.popitem()[1]
     if moved:
-        if len(moved) == 1:
-            return moved.popitem()[1]
         text = f"the class {module}.{qualname} has moved, and {' and '.join(sorted(moved))} each have a class of that name"
         raise BadValue(f"{text}: import the right one in {module}, and import {module} where the handler is defined")
     if exact:

@@ -34,7 +34,6 @@ def held_marks(value: Any, fields: Iterable[str] | None = None) -> dict[int, Mar
 
 
 def check_held(value: Any, marks: Any) -> None:
-    """Raise `BadValue` if the value contradicts the result of `held_marks` for the value that was stored."""
     _check(value, marks[stored_names.HELD_KEY][1][stored_names.HELD])
 
 

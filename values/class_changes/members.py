@@ -1,9 +1,7 @@
 """Finds the member of an enum that was stored.
 
-1. A stored name (``names``) decides, whatever value its member has now.
-2. If the class lacks the name, and another member has the value, the value is refused. That member may be the stored one under
-   a new name, or a different one, and only an alias can tell which.
-3. Otherwise the value decides, and then the class's `_missing_`.
+A stored name (``names``) decides, whatever value its member has now. If the class lacks that name, and another member has the
+value, the value is refused: that member may be the stored one under a new name, or a different one, and only an alias can tell.
 """
 
 import contextlib

@@ -10,8 +10,8 @@ survives edits and Python upgrades. The detail of a stored model has these keys:
 
 import contextlib
 import copy
-from collections.abc import Callable, Mapping
-from dataclasses import MISSING
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import MISSING, dataclass
 from typing import Any, Final
 from zlib import crc32
 
@@ -53,7 +53,12 @@ def has_stamp(mark: Any) -> bool:
     _, detail, marks = mark
     if type(detail) is dict and (_seen(detail) or "former" in detail or "undeclared" in detail):
         return True
-    return any(has_stamp(one) for table in (marks if type(marks) is list else [marks]) for one in (table or {}).values())
+    return any(map(has_stamp, _marks_in(marks)))
+
+
+def _marks_in(marks: Any) -> Iterator[Mark]:
+    """Yield the marks of a value's parts. A dict has one table for its keys, and one for its values."""
+    return (one for table in (marks if type(marks) is list else [marks]) for one in (table or {}).values())
 
 
 class _Named:
@@ -76,30 +81,18 @@ class _ResultEncoder(Encoder):
         return value.stored if are_equal(plain, data) else super().encode(plain, hint)
 
 
+@dataclass
 class ClassMigration:
-    """Runs one function on the stored fields of an instance, whose class now has these `hints`.
+    """Runs one function on the stored fields of an instance. Nested instances appear to it as plain dicts."""
 
-    Nested instances appear to it as plain dicts. `decode` needs no type hint. Unless `is_declared`, the instance is loaded
-    without its hints. With `was_undeclared`, it may have been stored without them.
-    """
-
-    def __init__(
-        self,
-        hints: Mapping[str, Hint],
-        decode: Callable[[Any, Mark], Any],
-        memory: Memory,
-        *,
-        is_declared: bool = True,
-        was_undeclared: bool = False,
-    ) -> None:
-        self._hints = hints
-        self._decode = decode
-        self._memory = memory
-        self._is_declared = is_declared
-        self._was_undeclared = was_undeclared
+    hints: Mapping[str, Hint]  # Those that the class has now.
+    decode: Callable[[Any, Mark], Any]  # It needs no type hint.
+    memory: Memory
+    is_declared: bool = True  # False if the instance is loaded without its hints.
+    was_undeclared: bool = False  # True if it may have been stored without them.
 
     def run(self, migrate: Callable[[Any], Any], stored: Fields) -> Fields:
-        if self._was_undeclared:  # It gets the form that it knows from a state. It may also expect the values themselves.
+        if self.was_undeclared:  # It gets the form that it knows from a state. It may also expect the values themselves.
             try:
                 return self._run(migrate, stored, hides_types=True)
             except Exception as error:
@@ -110,10 +103,8 @@ class ClassMigration:
 
     def _run(self, migrate: Callable[[Any], Any], stored: Fields, *, hides_types: bool) -> Fields:
         old_data, old_marks = stored
-        untouched = {
-            name: self._shown(one, old_marks.get(name), hides_types and self._implies_types(name))
-            for name, one in old_data.items()
-        }
+        shown = ((name, one, hides_types and self._implies_types(name)) for name, one in old_data.items())
+        untouched = {name: self._shown(one, old_marks.get(name), hides) for name, one, hides in shown}
         copies = copy.deepcopy(untouched)
         fields = fields_from(migrate, dict(untouched))
         sources: dict[str, str] = {}
@@ -128,24 +119,23 @@ class ClassMigration:
             if name in sources:
                 data[name], mark = old_data[sources[name]], old_marks.get(sources[name])
             else:
-                data[name], mark = _ResultEncoder(self._memory, may_declare=True).encode(one, ANY)
-                mark = [VALIDATED, mark, None] if (has_lost_stamp or not self._is_declared) and name in self._hints else mark
+                data[name], mark = _ResultEncoder(self.memory, may_declare=True).encode(one, ANY)
+                mark = [VALIDATED, mark, None] if (has_lost_stamp or not self.is_declared) and name in self.hints else mark
             marks |= {} if mark is None else {name: mark}
         return data, marks
 
     def _implies_types(self, name: str) -> bool:
         """Whether a field would be stored without its types if its class were declared. A removed one counts as such."""
-        hints = hints_within(self._hints[name], enters_records=False) if name in self._hints else ()
+        hints = hints_within(self.hints[name], enters_records=False) if name in self.hints else ()
         return not any(one.is_any or len(one.by_class.keys() - {type(None)}) > 1 for one in hints)
 
     def _shown(self, data: Any, mark: Mark, hides_types: bool) -> Any:
-        """Return a field as the migration sees it."""
         if mark is None:
             return copy_of_data(data)
         shown, rest = with_named_parts(copy_of_data(data), mark, self._as_named_if_implied)
         if rest is not None and _is_self_contained(rest) and not (hides_types and not _has_library_value(rest)):
             with contextlib.suppress(BadValue):  # The migration can still drop or rename an undecodable field.
-                return self._decode(shown, rest)
+                return self.decode(shown, rest)
         shown, _ = with_named_parts(copy_of_data(data), mark, self._as_named)
         return shown
 
@@ -155,7 +145,7 @@ class ClassMigration:
         named = _NAMED[type(data)](data)
         tag, detail, marks = rest or (None, None, None)
         if type(data) is list:  # Its items may carry their own names by now.
-            data, carried = _ResultEncoder(self._memory).encode(data, ANY)
+            data, carried = _ResultEncoder(self.memory).encode(data, ANY)
             marks = (marks or {}) | carried[2] if carried else marks
         named.stored = data, [tag, (detail or {}) | names, marks]
         return named, rest
@@ -213,9 +203,7 @@ def copy_of_data(data: Any) -> Any:
 
 def _has_library_value(mark: Mark) -> bool:
     tag, _, marks = mark
-    tables = marks if type(marks) is list else [marks]
-    parts = (one for table in tables for one in (table or {}).values())
-    return tag in (ARRAY, TABLE, PANDAS, DECLARED) or any(map(_has_library_value, parts))
+    return tag in (ARRAY, TABLE, PANDAS, DECLARED) or any(map(_has_library_value, _marks_in(marks)))
 
 
 def _is_self_contained(mark: Mark) -> bool:
@@ -225,6 +213,5 @@ def _is_self_contained(mark: Mark) -> bool:
         return True
     if tag == VALIDATED or (tag is None and detail is not None):
         return False
-    tables = marks if type(marks) is list else [marks]
     is_declared_record = tag is not None and ":" in tag and not (detail or {}).get("undeclared") and type(marks) is dict
-    return not is_declared_record and all(_is_self_contained(one) for table in tables for one in (table or {}).values())
+    return not is_declared_record and all(map(_is_self_contained, _marks_in(marks)))

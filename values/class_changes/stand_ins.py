@@ -45,9 +45,7 @@ _made: dict[ClassShape, type] = {}
 
 
 def stand_in_detail(cls: type) -> dict[str, Any]:
-    if is_importable(cls) or (options := _options_of(cls)) is None:
-        return {}
-    return {STAND_IN: [*options]}
+    return {} if is_importable(cls) or (options := _options_of(cls)) is None else {STAND_IN: [*options]}
 
 
 def shape_of(name: str, data: Any, detail: Any) -> ClassShape | None:

@@ -76,7 +76,6 @@ def json_refusal(_: Any) -> Any:
 
 
 def _as_cell(value: Any) -> Any:
-    """Return an array without dimensions that holds the value."""
     if (np := sys.modules.get("numpy")) is None:
         raise AttributeError("this attribute exists only while numpy is loaded")
     cell = np.empty((), object)
@@ -94,11 +93,9 @@ class ItemCodec(Protocol):
     def may_draw(self, packed: bytes) -> bool:
         """Return whether an item may lack such a field. This runs none of the user's code."""
 
-    def dump(self, value: Any, memory: Memory) -> bytes:
-        """Serialize a value."""
+    def dump(self, value: Any, memory: Memory) -> bytes: ...
 
-    def load(self, packed: bytes, memory: Memory) -> Any:
-        """Deserialize a value."""
+    def load(self, packed: bytes, memory: Memory) -> Any: ...
 
     def owners(self, value: Any, memory: Memory) -> Any:
         """Return the parts of a loaded value that may pass unknown fields on to a replacement."""
@@ -139,7 +136,6 @@ class _Collection(ABC):
         self._attach(base)
 
     def _attach(self, base: Flushed) -> None:
-        """Make this a view of `base.stored`, without changes of its own."""
         self._base = base
         self._values: dict[int, Any] = {}  # The values that the handler has seen or set, by slot or serial.
 
@@ -265,7 +261,6 @@ class _Collection(ABC):
         """
 
     def _read_as(self, codecs: Codecs) -> None:
-        """Decode the items with other codecs from now on."""
         if codecs != self._codecs:
             self._open(self._flush(), codecs, self._memory.unknown)
 
@@ -321,7 +316,6 @@ class _Collection(ABC):
         return copied
 
     def _copy_of(self, name: str, memo: dict[int, Any]) -> Any:
-        """Return an attribute of the subclass for a deep copy."""
         return getattr(self, name)
 
     @classmethod

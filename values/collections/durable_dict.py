@@ -301,8 +301,7 @@ class DurableDict[K, V](DurableCollection, MutableMapping[K, V]):
         index = TableEditor(self._index() if self._stored.length else {}, _page_of_key)
         for key in self._removed.values():
             index.remove(key)
-        for serial, *entry in added:
-            key, _ = entry
+        for serial, key, _ in added:
             index.put(self._load(0, key, "a key"), serial)  # The next event must see the key as it would after a restart.
         stored.index = _Index(self._codec(0), index.pages)
         return Flushed(self._base.origin, [*self._base.edits, *edits], stored)

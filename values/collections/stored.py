@@ -186,7 +186,6 @@ class StoredList:
 
     @property
     def end(self) -> int:
-        """The position after the last item."""
         return self.items.length
 
     def before(self, stop: int) -> Iterator[tuple[int, bytes]]:

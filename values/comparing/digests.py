@@ -90,7 +90,6 @@ class ContentsReader:
             return UNSTORABLE
 
     def count(self, items: int) -> None:
-        """Note that this many items are about to be read."""
         if self.items + items > self._items_max:
             raise _GivenUp
         self.items += items
@@ -329,9 +328,8 @@ def _shown_parts(value: Any, cls: type, depth: int) -> str:
         return f"{{{_joined(items, len(value))}}}"
     fields = dict(zip(value._fields, value, strict=True)) if issubclass(cls, tuple) and hasattr(cls, "_fields") else None
     if named := [*(fields or visible_fields(value)).items()]:
-        return (
-            f"{cls.__name__}({_joined([f'{name}={_shown(one, name, depth)}' for name, one in named[:ITEMS_MAX]], len(named))})"
-        )
+        shown = [f"{name}={_shown(one, name, depth)}" for name, one in named[:ITEMS_MAX]]
+        return f"{cls.__name__}({_joined(shown, len(named))})"
     if issubclass(cls, list | tuple | deque):
         return f"[{_joined([_shown(one, '', depth) for one in [*islice(value, ITEMS_MAX)]], len(value))}]"
     return f"<{cls.__name__}>"

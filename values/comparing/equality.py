@@ -21,9 +21,8 @@ def are_equal(one: Any, other: Any) -> bool:
     if is_array(type(one)) or is_array(type(other)):
         if type(one) is not type(other):
             return False
-        return (
-            are_equal_objects(one, other, are_equal) if has_objects(one) or has_objects(other) else are_equal_arrays(one, other)
-        )
+        holds_objects = has_objects(one) or has_objects(other)
+        return are_equal_objects(one, other, are_equal) if holds_objects else are_equal_arrays(one, other)
     with contextlib.suppress(Exception):  # An array raises when it is used as a truth value.
         if (
             one is other

@@ -34,7 +34,6 @@ class StepInput(NamedTuple):
 
     @property
     def value(self) -> Any:
-        """The present value, or the cell of a variable that is not bound yet."""
         if type(self.source) is CellType:
             with suppress(ValueError):
                 return self.source.cell_contents
@@ -68,10 +67,8 @@ def parameters_of(function: Any) -> Parameters:
 
 def _defaults_of(function: FunctionType) -> list[tuple[str, Any]]:
     names = function.__code__.co_varnames[: function.__code__.co_argcount]
-    return [
-        *zip(reversed(names), reversed(function.__defaults__ or ()), strict=False),
-        *(function.__kwdefaults__ or {}).items(),
-    ]
+    positional = zip(reversed(names), reversed(function.__defaults__ or ()), strict=False)
+    return [*positional, *(function.__kwdefaults__ or {}).items()]
 
 
 def variables_of(function: FunctionType) -> list[tuple[str, Any]]:
@@ -139,9 +136,8 @@ class InputFinder:
             for name, source in variables:
                 is_cell = type(source) is CellType
                 role = Role.VARIABLE if not prefix and (is_cell or _is_lambda(function)) else Role.INNER
-                one = StepInput(
-                    prefix + name, name, source, role, is_outside or (is_cell and self._surroundings.has_variable(source))
-                )
+                is_foreign = is_outside or (is_cell and self._surroundings.has_variable(source))
+                one = StepInput(prefix + name, name, source, role, is_foreign)
                 if not (one.is_outside and role is Role.INNER):
                     yield one
                 if not one.is_outside and name not in exempt and type(one.value) in _FUNCTIONS and one.value is not function:

@@ -298,11 +298,9 @@ class InputsReading:
         return digests.joined(self._shown)
 
     def before_run(self) -> bytes:
-        """Return the digest for a step that has not returned."""
         return self._digest([label for label in self.changeable if not self._parts[label].is_constant])
 
     def after_run(self) -> bytes:
-        """Return the digest for a step that has returned."""
         items, changed = self._values.items, list[str]()
         for label, one in self.changeable.items():
             part = self._parts[label]

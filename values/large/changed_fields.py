@@ -45,12 +45,8 @@ def _is_unchecked_array(packed: memoryview, mark: Mark, hint: Hint) -> bool:
 
 
 def _independent_hints(kind: type) -> dict[str, Hint]:
-    if (
-        not is_record(kind)
-        or not (record := record_of(kind, kind, True)).is_simple
-        or record.has_validators
-        or record.unresolved
-    ):
+    record = record_of(kind, kind, True) if is_record(kind) else None
+    if record is None or not record.is_simple or record.has_validators or record.unresolved:
         raise TypeError
     return record.hints
 
@@ -65,6 +61,5 @@ def _fields_of(packed: bytes, is_dict: bool) -> tuple[Any, dict[Any, tuple[range
     marks = marks or {}
     if key_marks or tag not in (None, "dict") or not marks.keys() <= {*places} or {*map(type, names)} - {str}:
         raise TypeError
-    return (tag, detail), {
-        name: (span, marks.get(place)) for name, place, (_, span) in zip(names, places, entries, strict=True)
-    }
+    fields = zip(names, places, entries, strict=True)
+    return (tag, detail), {name: (span, marks.get(place)) for name, place, (_, span) in fields}

@@ -174,9 +174,8 @@ def as_array(value: Any, kinds: Sequence[type], *, may_round: bool = False) -> A
                 return array
             for kind in kinds:
                 converted = array.astype(_concrete(kind))
-                if (is_storable(converted.dtype) or (kind is numpy.object_ and array.ndim)) and _is_faithful(
-                    array, converted, may_round
-                ):
+                may_be_stored = is_storable(converted.dtype) or (kind is numpy.object_ and array.ndim)
+                if may_be_stored and _is_faithful(array, converted, may_round):
                     return converted
     except TypeError, ValueError, OverflowError:
         pass
@@ -238,7 +237,6 @@ def _plain(item: Any) -> Any:
 
 
 def more(count: int, noun: str) -> list[Any]:
-    """Return the last item of a shortened list, or nothing if `count` is 0."""
     return [f"… {count:,} more {noun}{'s' * (count > 1)}"] if count else []
 
 

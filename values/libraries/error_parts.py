@@ -150,18 +150,15 @@ def describe_lines(error: BaseException) -> list[Any] | None:
         return None
     invalid: Any = error
     lines = invalid.errors(include_url=False, include_context=False, include_input=False)[:LINES_MAX]
-    return [
-        _cut(invalid.title),
-        [[_cut(one["type"]), [*map(_cut, one["loc"][:_PLACE_PARTS_MAX])], _cut(one["msg"])] for one in lines],
-    ]
+    errors = [[_cut(one["type"]), [*map(_cut, one["loc"][:_PLACE_PARTS_MAX])], _cut(one["msg"])] for one in lines]
+    return [_cut(invalid.title), errors]
 
 
 def with_lines(cls: Any, title: str, lines: list[list[Any]]) -> Any:
     """Create a `ValidationError` of this class from what `describe_lines` has returned."""
     custom = sys.modules["pydantic_core"].PydanticCustomError
-    return cls.from_exception_data(
-        title, [{"type": custom(kind, text), "loc": (*at,), "input": None} for kind, at, text in lines]
-    )
+    errors = [{"type": custom(kind, text), "loc": (*at,), "input": None} for kind, at, text in lines]
+    return cls.from_exception_data(title, errors)
 
 
 def _cut(part: str | int) -> str | int:

@@ -201,7 +201,6 @@ def _holds_dicts(data: Any) -> bool:
 
 
 def _dropped_keys(data: Any, kept: Any) -> list[Any]:
-    """Return the keys in `data` that are missing at the same place in `kept`."""
     if type(data) is dict and type(kept) is dict:
         return [key for key in data if key not in kept] or _dropped_keys([*data.values()], [*map(kept.get, data)])
     if type(data) is list and type(kept) is list and len(data) == len(kept):

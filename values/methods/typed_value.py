@@ -122,9 +122,8 @@ class TypedValue:
 
     def _check_excluded(self, value: Any, packed: bytes) -> None:
         """Refuse a field with `exclude=True`, unless loading gives it the same value, as a default or an initializer may."""
-        holders = [
-            (path, one, names) for path, one in records_in(value, enters_sets=True) if (names := _excluded_in(type(one)))
-        ]
+        records = records_in(value, enters_sets=True)
+        holders = [(path, one, names) for path, one in records if (names := _excluded_in(type(one)))]
         twins = {}
         with contextlib.suppress(BadValue):  # An excluded field may have no default.
             twins = dict(records_in(self._codec.load(packed), enters_sets=True)) if holders else {}

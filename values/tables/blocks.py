@@ -51,9 +51,8 @@ def fits_block(values: Any) -> bool:
 def as_table(columns: BlockTable) -> pa.Table:
     arrays = dict(columns.arrays)
     for values, positions in columns.blocks:
-        arrays.update(
-            zip(positions.tolist(), (pa.array(one, memory_pool=pa.system_memory_pool()) for one in values), strict=True)
-        )
+        in_arrow = (pa.array(one, memory_pool=pa.system_memory_pool()) for one in values)
+        arrays.update(zip(positions.tolist(), in_arrow, strict=True))
     return ipc.table_of([arrays[at] for at in range(len(arrays))], _valid_text(columns.names), columns.rows)
 
 
@@ -68,11 +67,8 @@ def write_columns(columns: BlockTable) -> list[memoryview]:
         header_at = _end_of_header(stream, 0)
         body_at = _end_of_header(stream, header_at)
         other_header, other_body = bytes(stream[header_at + _PREFIX_BYTES : body_at]), stream[body_at:]
-    schema = _Schema(
-        tuple(names),
-        tuple((values.dtype, positions.astype(np.int64, copy=False).tobytes()) for values, positions in blocks),
-        tuple((at, arrays[at].type) for at in others),
-    )
+    block_types = tuple((values.dtype, positions.astype(np.int64, copy=False).tobytes()) for values, positions in blocks)
+    schema = _Schema(tuple(names), block_types, tuple((at, arrays[at].type) for at in others))
     plan = _plan_to_write(_size_of(schema.names), schema, rows, other_header)
     items = [np.packbits(values, axis=1, bitorder="little") if values.dtype.kind == "b" else values for values, _ in blocks]
     body = (_body_in_parts if rows >= LONG_COLUMN_ROWS_MIN else _copied_body)(plan, items, other_body)

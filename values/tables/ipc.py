@@ -102,7 +102,6 @@ def read_ipc(stream: bytes | memoryview, positions: Sequence[int] | None = None)
 
 
 def table_of(columns: list[Any], names: list[str], rows: int) -> pa.Table:
-    """Return a table that has this many rows, even without columns."""
     return pa.Table.from_arrays(columns, names) if columns else pa.table({"": pa.nulls(rows)}).select([])
 
 
@@ -174,10 +173,8 @@ def _own_buffers(array: pa.Array) -> list[pa.Buffer]:
         return [data.slice(array.offset * item_bytes, len(array) * item_bytes)]
     dtype = np.int32 if pa.types.is_string(array.type) or pa.types.is_binary(array.type) else np.int64
     offsets = np.frombuffer(offset_buffer, dtype, array.offset + len(array) + 1)[array.offset :]
-    return [
-        pa.py_buffer(offsets - offsets[0] if offsets[0] else offsets),
-        (data or pa.py_buffer(b""))[int(offsets[0]) : int(offsets[-1])],
-    ]
+    used = (data or pa.py_buffer(b""))[int(offsets[0]) : int(offsets[-1])]
+    return [pa.py_buffer(offsets - offsets[0] if offsets[0] else offsets), used]
 
 
 def _taken(array: pa.Array) -> pa.Array:

@@ -73,9 +73,8 @@ class PandasWriter:
             if block.values.ndim == 2 and fits_block(block.values):
                 columns.blocks.append(block)
             else:
-                others.update(
-                    zip(block.positions.tolist(), block.values if block.values.ndim == 2 else [block.values], strict=True)
-                )
+                by_position = block.values if block.values.ndim == 2 else [block.values]
+                others.update(zip(block.positions.tolist(), by_position, strict=True))
         for at in sorted(others):
             try:
                 columns.arrays[at], forms[at] = self._column(others[at])
@@ -202,9 +201,8 @@ class PandasReader:
     def _labels(self, layout: Layout) -> Any:
         if layout.keys() != {"names", "form", "stream"} or layout["form"][0] not in ("string", "object"):
             return self._index(layout)
-        index = _loaded_labels(len(stream := bytes(memoryview(layout["stream"]))), stream, tuple(layout["form"])).copy(
-            deep=True
-        )
+        stream = bytes(memoryview(layout["stream"]))
+        index = _loaded_labels(len(stream), stream, tuple(layout["form"])).copy(deep=True)
         index.name = self._decode(layout["names"])[0]
         return index
 

@@ -131,9 +131,8 @@ def _from_polars(frame: Any) -> pa.Table:
 
 
 def _from_polars_column(column: Any) -> pa.Table:
-    refusal = partial(
-        refused_column, column.name, f"Arrow lacks the type {column.dtype}; convert it with `cast` or `to_list()`"
-    )
+    reason = f"Arrow lacks the type {column.dtype}; convert it with `cast` or `to_list()`"
+    refusal = partial(refused_column, column.name, reason)
     if column.dtype == library("polars").Object:  # Polars would export the addresses of the objects.
         raise refusal()
     with _failing_as(lambda _: refusal()):

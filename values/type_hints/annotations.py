@@ -94,7 +94,6 @@ def own_hints(cls: type) -> dict[str, Any]:
 
 
 def unresolved_in(cls: type) -> set[str]:
-    """Return the attributes whose hints cannot be resolved now."""
     if callable(getattr(model := typing.cast(Any, cls), "model_rebuild", None)):  # pydantic resolves the hints of a model.
         model.model_rebuild(raise_errors=False)
         fields = {} if model.__pydantic_complete__ else model.model_fields

@@ -260,12 +260,8 @@ class Hint:
         others = [cls for cls in self.by_class if cls not in PRIMITIVES and not is_always_tagged(cls)]
         if data_type is int and float in self.by_class:
             return float
-        if (
-            len(others) != 1
-            or others[0] in DURABLE_CLASSES
-            or data_type is type(None)
-            or (is_numpy(others[0]) and not _is_native(others[0]))
-        ):
+        is_ambiguous = len(others) != 1 or others[0] in DURABLE_CLASSES or data_type is type(None)
+        if is_ambiguous or (is_numpy(others[0]) and not _is_native(others[0])):
             return None
         if inspect.isabstract(others[0]) and others[0].__module__ == abc.__name__:
             return data_type if issubclass(data_type, others[0]) else None
@@ -386,9 +382,8 @@ def _is_path(cls: type) -> bool:
 
 
 def _is_native(cls: type) -> bool:
-    return (
-        cls in SCALARS or _is_path(cls) or cls.__module__ == abc.__name__ or issubclass(cls, (*PRIMITIVES, *COLLECTIONS, Enum))
-    )
+    is_abstract = cls.__module__ == abc.__name__
+    return cls in SCALARS or _is_path(cls) or is_abstract or issubclass(cls, (*PRIMITIVES, *COLLECTIONS, Enum))
 
 
 def _is_constraint(item: Any) -> bool:

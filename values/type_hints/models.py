@@ -61,23 +61,15 @@ class RecordSchema:
         self.has_serializers = bool(decorators and (decorators.field_serializers or decorators.model_serializers))
         self.migrate: Callable[[Any], Any] | None = getattr(cls, "__migrate__", None)
         self.has_validators = bool(decorators and (validators or decorators.field_validators or decorators.validators))
-        self.upgrades = {
-            one.cls_var_name: one.func for one in reversed(validators) if one.info.mode == "before" and self.is_model
-        }
+        before = (one for one in reversed(validators) if one.info.mode == "before" and self.is_model)
+        self.upgrades = {one.cls_var_name: one.func for one in before}
         """The model's "before" validators by name, in the order in which they run. They may convert older data."""
         self.initializers = self._initializers(validators) if is_declared else []
         """Functions that compute the attributes that are not fields. Such attributes are not stored."""
         self.stamp = crc32(repr([_code_of(one) for one in self.upgrades.values()]).encode())
         """Stored data that has this checksum needs none of the "before" validators (``class_changes.migrations``)."""
-        self.is_simple = is_declared and not (
-            self.is_root
-            or self.allows_extra
-            or self.excluded
-            or self.has_serializers
-            or self.migrate
-            or self.upgrades
-            or self.initializers
-        )
+        has_hooks = self.has_serializers or self.migrate or self.upgrades or self.initializers
+        self.is_simple = is_declared and not (self.is_root or self.allows_extra or self.excluded or has_hooks)
 
     def _read_fields(self, variables: Any) -> None:
         cls = self.cls
@@ -127,7 +119,6 @@ class RecordSchema:
         return self._late_hints
 
     def default_of(self, name: str, others: dict[str, Any]) -> Any:
-        """Return the default of a field, or `dataclasses.MISSING`."""
         field = self._fields[name]
         if not isinstance(field, FieldInfo):
             return field.default if field.default_factory is dataclasses.MISSING else field.default_factory()
@@ -173,7 +164,6 @@ class RecordSchema:
         return names
 
     def unset_in(self, value: Any) -> list[str]:
-        """Return the fields of a model that were neither passed to it nor assigned."""
         if not self.is_model:
             return []
         given = value.__pydantic_fields_set__
@@ -255,7 +245,6 @@ class CarriedHints(dict[type, dict[str, Any]]):
 
 
 def declared_classes(hints: Iterable[Any]) -> list[type]:
-    """Return the classes that these hints name at any depth, and their bases, except those of the standard library."""
     options = (option for hint in hints for one in hints_within(Hint(hint), enters_records=True) for option in one.options)
     named = (cls for one in options for cls in (one.cls, get_origin(one.source) or one.source) if isinstance(cls, type))
     bases = dict.fromkeys(base for cls in named for base in cls.__mro__)

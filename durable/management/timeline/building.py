@@ -101,8 +101,6 @@ def obstacle_of(parked: Parked, *, is_stopping: bool) -> Obstacle | None:
 
 
 class WaitingSignal(TypedDict):
-    """A signal that its call has not received yet."""
-
     name: str
     value: Value
 
@@ -210,9 +208,8 @@ def _schedule_entry(schedule: PendingSchedule, bytes_max: float) -> ScheduleEntr
     repeats = schedule.repeats
     rhythm = "once"
     if repeats is not None:
-        rhythm = (
-            f"cron {repeats.cron} ({repeats.timezone})" if repeats.cron else f"every {duration_text(repeats.every_us / 1e6)}"
-        )
+        every = f"every {duration_text(repeats.every_us / 1e6)}"
+        rhythm = f"cron {repeats.cron} ({repeats.timezone})" if repeats.cron else every
     return ScheduleEntry(
         key=schedule.timer,
         method=schedule.call.method,
@@ -355,13 +352,9 @@ class _Entries:
         status = record.ending or (present.status if is_current else CallStatus.WAITING)
         result, error = None, error_in(record.reason)
         if outcome is not None and (failure := failure_in(outcome)) is not None:
-            status = (
-                CallStatus.STOPPED
-                if outcome == STOPPED_OUTCOME
-                else CallStatus.CANCELLED
-                if is_cancellation(outcome)
-                else CallStatus.FAILED
-            )
+            status = CallStatus.CANCELLED if is_cancellation(outcome) else CallStatus.FAILED
+            if outcome == STOPPED_OUTCOME:
+                status = CallStatus.STOPPED
             error = Error(type=failure.type_name, message=failure.message, traceback=failure.traceback)
         elif outcome is not None:
             status, result = CallStatus.SUCCEEDED, result_of(outcome, self._bytes_max)

@@ -63,7 +63,6 @@ class Evidence:
 
     @property
     def timers(self) -> Iterator[tuple[Firing, EventEvidence]]:
-        """The events of timers, oldest first."""
         return ((key, record) for key, record in self._records.items() if isinstance(key, Firing))
 
     def of_message(self, seq: int) -> EventEvidence:
@@ -85,9 +84,8 @@ class Evidence:
         if at:
             earlier = self._commits[at - 1].trail
             digest = 0 if earlier is None else trail_of(earlier).more_skipped
-            return (
-                CallStatus.SKIPPED if trail.more_skipped not in (0, digest) and seq == commit.cursor else CallStatus.SUCCEEDED
-            )
+            is_skipped = trail.more_skipped not in (0, digest) and seq == commit.cursor
+            return CallStatus.SKIPPED if is_skipped else CallStatus.SUCCEEDED
         is_listed = not trail.more_skipped or any(seq < last for _, last in trail.skipped)
         return CallStatus.SUCCEEDED if is_listed and trail.timers is not None else CallStatus.DONE
 

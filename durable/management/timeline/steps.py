@@ -132,9 +132,8 @@ def arguments_of(call: CallMessage, bytes_max: float) -> dict[str, Value]:
 
 def summary_of(call: CallMessage, bytes_max: float) -> CallSummary:
     method = call.method[:NAME_CHARACTERS_MAX]
-    return CallSummary(
-        kind=_KINDS[call.kind], method=method, arguments=arguments_of(call, bytes_max), detail=schedule_text(call)
-    )
+    arguments = arguments_of(call, bytes_max)
+    return CallSummary(kind=_KINDS[call.kind], method=method, arguments=arguments, detail=schedule_text(call))
 
 
 class StoredJournal(NamedTuple):

@@ -91,14 +91,12 @@ class AwaitedCalls:
         return [self._unclosed.pop(one) for one in [*self._unclosed] if one in caught or one not in attempt.failures]
 
     def journal_end(self, room_bytes: int) -> Sequence[Any]:
-        """Return what the commit of a handler that has returned keeps of the journal (``replay.recorder``)."""
         return end_of(self._journal, self._attempt.commits.committed, room_bytes, self.turns.known_seq)
 
     def take_collected(self) -> list[FailedChild]:
         """Return the failures of started calls that have reached the handler, which now ends its event with a refusal."""
-        awaited = {
-            one for one in self._unclosed if isinstance(one.subject, int) and not self._journal.get(Kind.HANDED, one.subject)
-        }
+        unclosed = (one for one in self._unclosed if isinstance(one.subject, int))
+        awaited = {one for one in unclosed if not self._journal.get(Kind.HANDED, one.subject)}
         return [self._unclosed.pop(one) for one in [*self._unclosed] if not (self.chain and one in awaited)]
 
     async def result(self, call: OutgoingCall, value_of: Callable[[bytes], Any]) -> Any:
@@ -222,21 +220,17 @@ class AwaitedCalls:
             return value_of(outcome)
         except Exception as error:
             if is_recorded and (failure := failure_in(outcome)) is not None:  # Another program's main script has other classes.
-                self._attempt.check_class(
-                    [one for one in failure.classes[:1] if not one.startswith("__main__:")], label_of(call)
-                )
+                classes = [one for one in failure.classes[:1] if not one.startswith("__main__:")]
+                self._attempt.check_class(classes, label_of(call))
             elif outcome[:1] == outcomes.VALUE:
                 raise self._attempt.cannot_continue(f"the result of {label_of(call)} cannot be loaded: {error}") from None
             raise
 
     def check_none_runs_on(self) -> None:
         """Raise `UsageError` if a started call would outlive the event, which forgets its session."""
-        for index, call in enumerate(self._journal.calls):
-            if (
-                self._journal.get(Kind.HANDED, index)
-                and not self._journal.get(Kind.RETURNED, index)
-                and not self._journal.is_void(index)
-            ):
+        journal = self._journal
+        for index, call in enumerate(journal.calls):
+            if journal.get(Kind.HANDED, index) and not journal.get(Kind.RETURNED, index) and not journal.is_void(index):
                 text = f"after ctx.forget(), the started call of {call.method} to {call.session!r} would go on"
                 raise UsageError(f"{text}: await its `result()`, if need be after stopping it with `cancel(running=True)`")
 
@@ -259,9 +253,8 @@ class AwaitedCalls:
         outcome: bytes | None = None if entry is None else entry.value
         if outcome is None:
             seq = await self._seq_of(call, index)
-            outcome = await self._host.outcome_of(
-                as_recorded(self._journal, index, call), seq, self.turns.listenings.pop(index, None)
-            )
+            listening = self.turns.listenings.pop(index, None)
+            outcome = await self._host.outcome_of(as_recorded(self._journal, index, call), seq, listening)
             attempt.check()
         whole = await self.read_outcome(call, index, outcome) if outcome[:2] == outcomes.LARGE else outcome
         is_given_up = self._journal.get(Kind.GIVEN_UP, index) and outcomes.is_cancellation(whole)
@@ -288,7 +281,6 @@ class AwaitedCalls:
         return seq
 
     async def read_outcome(self, call: OutgoingCall, subject: Subject, reference: bytes) -> bytes:
-        """Return the large outcome of the request with this subject."""
         ref = large_values.ref_of_outcome(reference)
         assert ref is not None
         self._attempt.stalls.reading.add(subject)

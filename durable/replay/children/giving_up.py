@@ -66,7 +66,6 @@ class ChildStops:
         return bool(self._batches)
 
     def call_started(self, index: int, call: OutgoingCall) -> None:
-        """Note a call that was started before the attempt's stop."""
         self.started[index] = call
         if self._attempt.machine.phase is CallPhase.STOPPING:
             self.stop_delivered()
@@ -128,7 +127,6 @@ class ChildStops:
         return cancelled
 
     async def _await_room(self, earlier: Iterable[tuple[OutgoingCall, int]]) -> None:
-        """Wait until any of these actors has passed its call."""
 
         async def passed(call: OutgoingCall, seq: int) -> None:
             with suppress(NoResult):
@@ -230,10 +228,9 @@ class GivenUpCalls:
     def _record(self, index: int, failure: OpenFailure | None, branch: Branch) -> None:
         failures = self._attempt.failures
         causes = [one for one in failures.held_above(branch) if one.entry.kind in (Kind.FIRED, Kind.FAILED)]
-        self._attempt.failures.record([*causes, *([failure] if failure is not None and failure in failures else ())])
-        self._attempt.recorder.add(
-            JournalEntry(Kind.GIVEN_UP, index, 0, [(one.entry.subject, one.entry.place) for one in causes])
-        )
+        failures.record([*causes, *([failure] if failure is not None and failure in failures else ())])
+        places = [(one.entry.subject, one.entry.place) for one in causes]
+        self._attempt.recorder.add(JournalEntry(Kind.GIVEN_UP, index, 0, places))
 
     async def _end(self, calls: dict[int, OutgoingCall]) -> None:
         """Stop these calls, wait until they have ended, and record their outcomes."""

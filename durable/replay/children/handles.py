@@ -89,7 +89,7 @@ class HandleSteps:
 
         name = await self._uses.step_for(f"find {call.session} {call.method} {seq or 'unfinished'}")
         try:
-            return StoredCall(call, await self._step(name, lambda: self._host.called.ask(existing)))
+            return StoredCall(call, await self._ask(name, existing))
         except NoResult as error:
             if seq is None and any(session == call.session for session, _ in self._awaited.issuer.held_back()):
                 raise NoResult(f"{error}. A one-way call leaves only when this method ends: use `start`") from None
@@ -98,16 +98,12 @@ class HandleSteps:
     async def done(self, stored: StoredCall) -> bool:
         call, seq = stored.call, stored.seq
         name = await self._name_for("check", stored)
-        return await self._step(
-            name, lambda: self._host.called.ask(lambda caller: caller.stored.is_done(call.group, call.session, seq))
-        )
+        return await self._ask(name, lambda caller: caller.stored.is_done(call.group, call.session, seq))
 
     async def cancel(self, stored: StoredCall, running: bool) -> bool:
         call, seq = stored.call, stored.seq
         name = await self._name_for("stop" if running else "cancel", stored)
-        return await self._step(
-            name, lambda: self._host.called.ask(lambda caller: caller.stored.cancel(call.group, call.session, seq, running))
-        )
+        return await self._ask(name, lambda caller: caller.stored.cancel(call.group, call.session, seq, running))
 
     async def signal(self, stored: StoredCall, signal: OutgoingSignal) -> bool:
         call, earlier = stored.call, len(self._seqs_of(stored)) - 1
@@ -142,10 +138,8 @@ class HandleSteps:
 
     async def _name_for(self, verb: str, stored: StoredCall, value: bytes | None = None, key: str | None = None) -> str:
         uses = [f"{verb} {_described(stored._replace(seq=seq))}" for seq in self._seqs_of(stored)]
-        first_use = (
-            uses[-1] if value is not None else next((one for one in uses if self._journal.get(Kind.USED, one)), uses[-1])
-        )
-        name = await self._uses.step_for(first_use, value, key)
+        recorded = (one for one in uses if self._journal.get(Kind.USED, one))
+        name = await self._uses.step_for(uses[-1] if value is not None else next(recorded, uses[-1]), value, key)
         if stored.record is not None and self._journal.calls[stored.record][:2] in self._failed:
             self._attempt.expected_steps.add(name)
         return name
@@ -153,6 +147,9 @@ class HandleSteps:
     async def _step[T](self, name: str, work: Callable[[], Awaitable[T]]) -> T:
         result: T = await self._host.steps().run(name, perform, (OwnWork(work),), {})
         return result
+
+    def _ask[T](self, name: str, request: Callable[[Caller], Awaitable[T]]) -> Awaitable[T]:
+        return self._step(name, lambda: self._host.called.ask(request))
 
     # ------------------------------------------------------------------ results
 
@@ -214,10 +211,10 @@ class HandleSteps:
     async def _foreign_outcome(self, request: BranchRequest, name: str, stored: StoredCall) -> bytes:
         """Wait for the outcome, which is empty if the call has none."""
         attempt, call, seq = self._attempt, stored.call, stored.seq
-        if call.session in self._awaited.chain and not await self._host.called.ask(
-            lambda caller: caller.stored.is_done(call.group, call.session, seq)
-        ):
-            check_chain(call, self._awaited.chain)
+        if call.session in (chain := self._awaited.chain):
+            is_done = await self._host.called.ask(lambda caller: caller.stored.is_done(call.group, call.session, seq))
+            if not is_done:
+                check_chain(call, chain)
         if self._journal.get(Kind.JOINED, name) is None:
             attempt.check_room(f"{name!r} cannot be recorded", len(name), requests=1)
             attempt.recorder.add(JournalEntry(Kind.JOINED, name, 0, (call.session, seq)))

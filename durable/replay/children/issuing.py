@@ -89,11 +89,9 @@ class AwaitingHost(Protocol):
     def read_outcome(self, call: OutgoingCall, ref: ValueRef) -> Awaitable[bytes | None]:
         """Return the large outcome of a call, or None if it is not stored."""
 
-    def large_values(self) -> CallValues:
-        """Return the call's large values."""
+    def large_values(self) -> CallValues: ...
 
-    def steps(self) -> Steps:
-        """Return the current event's steps."""
+    def steps(self) -> Steps: ...
 
     def hold_awaited(self) -> None:
         """Tell all workers that this call has a stop, until it has passed that on."""
@@ -101,8 +99,6 @@ class AwaitingHost(Protocol):
 
 @dataclass(slots=True, eq=False)
 class PendingCall:
-    """A call that has not left."""
-
     call: OutgoingCall
     request: BranchRequest
     chain: Sequence[str]  # The actors that will wait for it.
@@ -137,7 +133,6 @@ class CallTurns:
         self._counted = 0
 
     def add(self, calls: Sequence[PendingCall]) -> None:
-        """Queue these calls, and fill the next commit."""
         is_first = not self.leaving
         self.leaving.extend(calls)
         try:
@@ -168,7 +163,6 @@ class CallTurns:
         return _as_seq(seqs[index - first])
 
     def check_seqs(self) -> None:
-        """Fail if the commit lacks the seqs of earlier calls."""
         if not self._has_seqs:
             self._host.lack_seqs()
 
@@ -248,7 +242,6 @@ class CallTurns:
         attempt.begin(wait.request)
 
     def _refuse_all(self, error: CallTooLong) -> None:
-        """Fail the calls that have not left."""
         self._attempt.lacks_room("further calls cannot leave", error)
         while self.leaving:
             self.leaving.pop().error = MessageTooLarge(*error.args)
@@ -308,7 +301,6 @@ class CallIssuer:
             self._names.add(key)
 
     def free_name(self, call: OutgoingCall) -> None:
-        """Let another call use the name of one that has failed."""
         self._names.discard((call.session, call.method, call.name))
 
     async def index_of(self, call: OutgoingCall, request: BranchRequest, chain: Sequence[str]) -> int:
@@ -413,7 +405,6 @@ class CallIssuer:
         return not (is_left and any(may_proceed(one, branches) for one in branches.by_task.values()))
 
     def held_back(self) -> list[Send]:
-        """Return the one-way sends that will leave when the event ends."""
         self._match_sends()
         return self._one_way_sends()
 

@@ -122,7 +122,6 @@ class _Looks:
         self._wanted: dict[str, asyncio.Future[ActorLook]] = {}
 
     def at(self, session: str) -> Awaitable[ActorLook]:
-        """Return the actor's cursor, and what its next event waits for."""
         if not self._wanted:
             Context().run(self._tasks.spawn, self._look(), "trilogue-looks")
         if session not in self._wanted:
@@ -323,19 +322,17 @@ class CallOutcomes:
         return None if entry is None else owner_of(entry)
 
     async def stop(self, call: OutgoingCall, seq: int) -> StopOutcome:
-        async def once(session: str, access: PartitionAccess, names: GroupSessionNames) -> StopOutcome:
+        async def once(access: PartitionAccess, names: GroupSessionNames) -> StopOutcome:
             async with self._requests:
-                run = await present_run(access, names, session, seq)
-                run, verdict = await call_off(access, names, session, seq, run, stops=True)
+                run = await present_run(access, names, call.session, seq)
+                run, verdict = await call_off(access, names, call.session, seq, run, stops=True)
             if verdict is Verdict.NO_ROOM:
                 return await _without_room(run.commit, run.seq)
             return StopOutcome(verdict is Verdict.CANCELLED)
 
         if call.continued is None and (outcome := await self._unwanted.answer(call, seq)) is not None:
             return outcome
-        return await retry_forever(
-            partial(with_partition_for, self._parts, call.group, call.session, partial(once, call.session))
-        )
+        return await retry_forever(partial(with_partition_for, self._parts, call.group, call.session, once))
 
     async def _stop(self, group: str, session: str, seqs: Collection[int]) -> Mapping[int, StopOutcome]:
         """Stop those of these calls that are unfinished. The result omits those that may have failed."""

@@ -22,7 +22,7 @@ starts afresh are stopped, because nothing else would await them. That also clos
 import asyncio
 import contextlib
 import threading
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextvars import Context
 from functools import partial
 from typing import Any, Final
@@ -70,7 +70,8 @@ class LeftChildren:
         journal, commit = self._journal, self._commit
         if not commit.steps_timer and stop_of(commit.cursor + 1) in commit.signals and journal.get(Kind.STOPPED, "") is None:
             await self._stop()
-        resumed = [index for index in self._failed() if await self._is_resumed(index)]
+        failed = (index for index in range(len(journal.calls)) if self._has_open_failure(index))
+        resumed = [index for index in failed if await self._is_resumed(index)]
         await void_failed_since(self._recorder, commit.call_seqs, own_group, self._continuations)
         for index in resumed:
             self._recorder.add(JournalEntry(Kind.RETRIED, index, 0, continuation_in(self._outcome_of(index))))
@@ -96,11 +97,8 @@ class LeftChildren:
         children = []
         for index in range(len(journal.calls)):
             is_open = journal.get(Kind.RETURNED, index) is None or is_error(self._outcome_of(index))
-            if (
-                (journal.is_void(index) or (has_failed and is_open))
-                and index not in continued
-                and not journal.has_given_up(index)
-            ):
+            is_unreached = journal.is_void(index) or (has_failed and is_open)
+            if is_unreached and index not in continued and not journal.has_given_up(index):
                 children.append(await self._stored(index))
         await asyncio.gather(*(self._called.stop(*child) for child in children if child is not None))
 
@@ -110,12 +108,9 @@ class LeftChildren:
         seen = was_seen_done(self._journal, self._commit.call_seqs) if failed else ()
         return {call: argument for call, argument in failed.items() if call not in seen}
 
-    def _failed(self) -> Iterator[int]:
-        for index in range(len(self._journal.calls)):
-            if continuation_in(self._outcome_of(index)) and not (
-                self._journal.is_void(index) or self._journal.has_given_up(index)
-            ):
-                yield index
+    def _has_open_failure(self, index: int) -> bool:
+        journal = self._journal
+        return bool(continuation_in(self._outcome_of(index))) and not (journal.is_void(index) or journal.has_given_up(index))
 
     async def _is_resumed(self, index: int) -> bool:
         """Return whether a child's failure has been resumed, which makes its record void."""

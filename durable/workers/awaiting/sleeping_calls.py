@@ -179,14 +179,10 @@ class _Search:
         cyclic = self._graph.cyclic_among(sessions)
         for actor, commit in commits.items():
             has_begun_call = (commit.claim is not None and not commit.steps_timer) or commit.has_begun(commit.cursor + 1)
-            before = commit.cursor + 1 + has_begun_call if actor.session in working else None
-            found[actor.session] = ActorLook(
-                commit.cursor,
-                sleeps[actor].queued_us,
-                before,
-                self._awaits_code(actor.session, commit),
-                actor.session in cyclic,
-            )
+            session = actor.session
+            before = commit.cursor + 1 + has_begun_call if session in working else None
+            awaits_code = self._awaits_code(session, commit)
+            found[session] = ActorLook(commit.cursor, sleeps[actor].queued_us, before, awaits_code, session in cyclic)
         return found
 
     async def sleeps(self, commits: Mapping[_Actor, HandlerCommit], depth: int) -> dict[_Actor, Sleep]:
@@ -198,11 +194,7 @@ class _Search:
         opened = await asyncio.gather(*(self._open_requests(actor, commits[actor]) for actor in in_memory))
         first = self._limits.sleep_first_calls_max
         children = await self.children({session for one in opened for session, _ in one.calls[:first]}, depth)
-        undecided = (
-            one
-            for one in opened
-            if not one.is_working and all(child.wait for child in _awaited(one.calls[:first], children).values())
-        )
+        undecided = (one for one in opened if not one.is_working and _all_sleep(_awaited(one.calls[:first], children)))
         children |= await self.children({name for one in undecided for name, _ in one.calls} - children.keys(), depth)
         found |= {actor: _of_running(one, commits[actor], children) for actor, one in zip(in_memory, opened, strict=True)}
         queued_us = await self._last_limited([actor.session for actor, one in commits.items() if one.claim is not None])
@@ -343,12 +335,16 @@ def _awaited(calls: Sequence[tuple[str, int]], children: Mapping[str, tuple[int,
     return awaited
 
 
+def _all_sleep(awaited: Mapping[str, Sleep]) -> bool:
+    return all(one.wait is not None for one in awaited.values())
+
+
 def _of_running(requests: OpenRequests, commit: HandlerCommit, children: Mapping[str, tuple[int, Sleep]]) -> Sleep:
     """Find the sleep and the progress of an event in a worker's memory."""
     awaited = _awaited(requests.calls, children)
     progress_us = max([commit.claim.progress_us if commit.claim else 0, *(one.progress_us for one in awaited.values())])
     woken_us = max([requests.woken_us, *(one.woken_us for one in awaited.values())])
-    if requests.is_working or not (awaited or requests.waits) or any(one.wait is None for one in awaited.values()):
+    if requests.is_working or not (awaited or requests.waits) or not _all_sleep(awaited):
         return Sleep(None, woken_us, progress_us, max((one.queued_us for one in awaited.values()), default=0))
     named = [*dict.fromkeys(map(matching.wait_named_by, requests.waits))]
     wait = WaitStatus(

@@ -1,4 +1,8 @@
-"""What a call provides to its handler's `Context`, and to the attempt, steps, waits and awaited calls of its current event."""
+"""What a running call provides to its handler's `Context` and to the replay.
+
+Each of three classes builds on the one before: `CommitDraft` has the call's next commit, `EventKeys` the keys of its current
+event, and `CallServices` that event's attempt, steps, waits and awaited calls.
+"""
 
 import asyncio
 import contextvars
@@ -7,26 +11,34 @@ from contextlib import nullcontext
 from types import CodeType
 from typing import Any, Final
 
-from trilogue.actors.protocol.errors import UsageError
+from trilogue.actors.protocol.errors import MessageTooLarge, UsageError
 from trilogue.actors.protocol.format.handler_sessions import Stall
 from trilogue.actors.protocol.format.headers import Content
+from trilogue.actors.protocol.format.marks import NO_SETBACKS, Setbacks
 from trilogue.actors.protocol.ids import is_imported_id, sender_of
 from trilogue.actors.protocol.messages import Message
 from trilogue.client.calls import tracer
 from trilogue.client.calls.early_results import Listening
 from trilogue.client.calls.unfinished import Expressions
 from trilogue.client.direct.value_store import ValueStore
-from trilogue.commits.calls.call_messages import OutgoingCall
+from trilogue.commits.calls.call_messages import Arguments, CallMessage, OutgoingCall, cause_of_call, setting_of_timer
+from trilogue.commits.calls.continuations import Continuation
 from trilogue.commits.calls.large_values import ValueRef
 from trilogue.commits.calls.schedule_rules import PastRuns
+from trilogue.commits.state_log import INLINE_BYTES_MAX, commit_bytes_of
 from trilogue.durable.call_machine import RUNNING, CallPhase
-from trilogue.durable.handlers.context import Context
+from trilogue.durable.handlers.context import SEND_OVERHEAD_BYTES, Context
 from trilogue.durable.handlers.emitting import Emitter
-from trilogue.durable.handlers.running_call import NO_START, CallStart, UnreadablePart
+from trilogue.durable.handlers.event import Event, EventWithHeaders
+from trilogue.durable.handlers.keys import SendCauses, call_key, position_of
+from trilogue.durable.handlers.running_call import NO_START, CallStart, MethodRunner, UnreadablePart
+from trilogue.durable.handlers.timer_table import TimerTable
 from trilogue.durable.replay.attempt import Attempt, Superseded
 from trilogue.durable.replay.branches import Branch
+from trilogue.durable.replay.call_values import CallValues
 from trilogue.durable.replay.children.awaited_calls import AwaitedCalls
 from trilogue.durable.replay.children.handles import HandleSteps
+from trilogue.durable.replay.children.issuing import bytes_of_send
 from trilogue.durable.replay.code_changes import Patches, patching_code_of
 from trilogue.durable.replay.journal import Kind
 from trilogue.durable.replay.loop_hooks import Scope
@@ -34,19 +46,251 @@ from trilogue.durable.replay.once import Steps
 from trilogue.durable.replay.recorder import Recorder
 from trilogue.durable.replay.step_runs import RetryListener, StepRun
 from trilogue.durable.replay.waits import WaitRunner
-from trilogue.durable.states import changed_fields, constant_new_state
+from trilogue.durable.states import changed_fields, constant_new_state, long_fields
 from trilogue.durable.workers.awaiting.left_children import StopHolds
-from trilogue.durable.workers.calls.event_requests import EventKeys, EventRequests, HeldUndoing
+from trilogue.durable.workers.calls.event_requests import EventRequests, HeldUndoing
 from trilogue.durable.workers.calls.event_writers import EventWriters
 from trilogue.durable.workers.calls.worker_services import Host
 from trilogue.durable.workers.failure_reports import ChildStalls, awaits_repetition
 from trilogue.durable.workers.rules.effects import CallHandlerEffect, CallResult, Claiming
 from trilogue.durable.workers.rules.pending_events import repeating_text
 from trilogue.durable.workers.value_transfers import ValueRead
+from trilogue.values.collections.references import SplitState, State, root_of
 from trilogue.values.comparing.surroundings import Surroundings
+from trilogue.values.value_format import VALUE_BYTES_MAX, over_limit_text
 
+_ADVICE_ON_SIZE = "declare the fields that grow as DurableList or DurableDict"
 STOP_LOOK_S: Final = 0.02
 STOP_LOOKS_MAX: Final = 100
+
+
+class CommitDraft:
+    """The state, timers, sends and results of a call's events. `RunningCall` documents the public attributes."""
+
+    # Without slots, CPython gives each object with this many attributes a dictionary of its own, which slows every call.
+    __slots__ = (
+        "_done_forgets",
+        "_done_sends",
+        "_done_state",
+        "_effect",
+        "_values",
+        "cursor",
+        "event",
+        "forgets",
+        "handled",
+        "host",
+        "limits",
+        "results",
+        "runner",
+        "sender_id",
+        "sends",
+        "sends_bytes",
+        "session",
+        "timers",
+    )
+
+    event: Event
+
+    def __init__(self, effect: CallHandlerEffect, host: Host) -> None:
+        commit = effect.commit
+        self._effect = effect
+        self.handled = handled = effect.handled
+        self.host = host
+        self.limits = host.limits
+        self.session = handled.session
+        self.runner: MethodRunner | None = handled.handler.runner
+        self.cursor = commit.cursor
+        self.sender_id = ""
+        self.timers = TimerTable(commit.timers, host.limits)
+        self.forgets = False
+        self.sends: list[tuple[str, Content]] = []
+        self.results: dict[int, bytes] = {}
+        self.sends_bytes = 0
+        self._values: CallValues | None = None
+        # What the finished events have produced.
+        self._done_state: State = commit.state if effect.state is None else effect.state
+        self._done_sends: list[tuple[str, Content]] = []  # Also has the awaited calls of the current event.
+        self._done_forgets = False
+
+    @property
+    def committed_state(self) -> State:
+        return self._done_state
+
+    def large_values(self) -> CallValues:
+        if self._values is None:
+            self._values = CallValues(self.session)
+        return self._values
+
+    def _finish_event(self, state: State) -> bool:
+        """Add the current event to the next commit, and return whether that commit should take no further event."""
+        timers = self.timers
+        try:
+            is_full = self.check_size(state, self.sends_bytes + (timers.commit_bytes if timers.is_used else 0))
+        except MessageTooLarge:
+            is_full = None
+        if is_full is None:  # Outside of the handler above, a further error does not quote the first.
+            self.make_room(state)
+        self.cursor = self.event.seq or self.cursor
+        self._done_state = state
+        self._done_forgets = self.forgets
+        if self.sends:
+            if self.runner is None or not is_imported_id(self.sender_id):  # ``rules.pending_events``
+                self._leave(self.sends)
+            self.sends = []
+        if timers.is_used:
+            timers.finish_event()
+        return (is_full and self.sends_bytes > 0) or self.forgets or self._values is not None
+
+    def _leave(self, sends: Sequence[tuple[str, Content]]) -> None:
+        self._done_sends += sends
+        if tracer.spans is not None:
+            tracer.spans.sent(sends)
+
+    def check_size(self, state: State, other_bytes: int) -> bool:
+        """Return whether a commit with this state would be half full. Raises `MessageTooLarge`."""
+        limits = self.limits
+        if type(state) is not bytes or 2 * (state_bytes := len(state)) > limits.commit_bytes_max:
+            state_bytes = commit_bytes_of(state, limits)
+            if 2 * len(state if isinstance(state, bytes) else state.root) > limits.commit_bytes_max:
+                self._check_plain_fields(state)
+        size = state_bytes + other_bytes
+        sends = len(self._done_sends) + len(self.sends) if self._done_sends or self.sends else 0
+        is_full = 2 * size > limits.commit_bytes_max or 2 * sends > limits.commit_sends_max
+        if is_full:
+            self._check_room(size, sends)
+        return is_full
+
+    def plain_fields_too_large(self, size_bytes: int) -> MessageTooLarge:
+        text = over_limit_text(f"the plain fields of {self.session!r}", size_bytes)
+        return MessageTooLarge(f"{text}, or {_ADVICE_ON_SIZE}")
+
+    def _check_plain_fields(self, state: State) -> None:
+        """Refuse plain fields that are too large, and warn when lists or dicts have made them large."""
+        size_bytes, former_bytes = len(root_of(state)), len(root_of(self._done_state))
+        what, commit_bytes = f"the plain fields of {self.session!r}", self.limits.commit_bytes_max
+        if size_bytes > VALUE_BYTES_MAX:
+            raise self.plain_fields_too_large(size_bytes)
+        if 2 * former_bytes <= commit_bytes and (fields := ", ".join(long_fields(state))):
+            text = f"every call loads and saves {what}, which take {size_bytes:,} bytes, mostly in {fields}"
+            self.host.warn(f"large state {self.handled.handler.pattern}", f"{text}: {_ADVICE_ON_SIZE}")
+
+    def _check_room(self, size_bytes: int, sends: int) -> None:
+        limits = self.limits
+        if size_bytes > limits.commit_bytes_max and sends <= limits.commit_sends_max:
+            text = f"state, timers, steps, sends and results take {size_bytes:,} bytes"
+            advice = "send less with ctx.send, or pass the data to an actor's method, which takes 64 MiB"
+            if sends > 1 and 2 * sum(map(bytes_of_send, self.sends)) > size_bytes:
+                advice = "send less in one event, or await the calls with asyncio.gather, which sends them in turns"
+            raise MessageTooLarge(f"{text}, but a commit holds {limits.commit_bytes_max:,}: {advice}")
+        if sends > limits.commit_sends_max:
+            text = f"{sends:,} sends exceed the limit of {limits.commit_sends_max:,} per commit"
+            advice = "a timer" if self.runner is None else "a scheduled call, or await the calls with asyncio.gather"
+            raise MessageTooLarge(f"{text}: send the others from {advice}")
+
+    def make_room(self, state: State) -> None:
+        """Detach results and arguments until they fit into a commit with this state. Raises `MessageTooLarge`."""
+        values, limits = self.large_values(), self.limits
+        state_bytes, moved_bytes = commit_bytes_of(state, limits), 0
+        room_bytes = limits.commit_bytes_max - state_bytes - self.timers.commit_bytes
+        self.sends_bytes -= values.make_room(self.sends_bytes - room_bytes, self.results, self._done_sends, self.sends)
+        if self.sends_bytes > room_bytes and state_bytes > INLINE_BYTES_MAX:
+            moved_bytes = max(0, state_bytes - commit_bytes_of(SplitState(b"", {}), limits))  # Only a manifest remains.
+        self.check_size(state, self.sends_bytes + self.timers.commit_bytes - moved_bytes)
+        values.logs_state = moved_bytes > 0
+
+    def _room_bytes(self) -> int:
+        used_bytes = commit_bytes_of(self._done_state, self.limits) + self.sends_bytes
+        return self.limits.commit_bytes_max - used_bytes - (self.timers.commit_bytes if self.timers.is_used else 0)
+
+    def _recount_sends(self) -> None:
+        sends = (*self._done_sends, *self.sends)
+        self.sends_bytes = sum(map(len, self.results.values())) if self.results else 0
+        for session, content in sends:
+            self.sends_bytes += len(session) + len(content) + 2 * SEND_OVERHEAD_BYTES
+
+    def early_room(self) -> tuple[int, int]:
+        used_bytes = commit_bytes_of(self._done_state, self.limits) + self.timers.commit_bytes
+        used_bytes += sum(map(bytes_of_send, self._done_sends)) + sum(map(len, self.results.values()))
+        return self.limits.commit_bytes_max - used_bytes, self.limits.commit_sends_max - len(self._done_sends)
+
+
+class EventKeys(CommitDraft):
+    """The keys' part of `CallServices`, which sets the attributes. `RunningCall` documents the public ones."""
+
+    __slots__ = ("_cause_user", "_is_use_new", "_requests", "_send_causes", "message", "origin", "own_sender", "start")
+
+    _cause_user: Event | None  # The last event whose method has used its cause.
+    _is_use_new: bool  # True until the journal has been told of that use.
+    _requests: EventRequests | None
+    _send_causes: SendCauses | None
+    message: CallMessage | None
+    origin: Continuation | None
+    own_sender: str
+    start: CallStart
+
+    def key_parts(self) -> tuple[int, int, int]:
+        """Return the current event's stamp, cause and salt. It keeps those of its first request."""
+        start = self.start
+        if self._requests is not None and self._requests.attempt.journal.requested:
+            return start.stamp_us, start.cause, start.salt
+        event, origin, setbacks, moved = self.event, self.origin, self.host.setbacks, self._effect.commit.moved
+        salt = self.host.salt
+        if moved is not None and 0 < (event if origin is None else origin).seq <= moved.upto:
+            setbacks, salt = Setbacks.of(moved.setbacks), moved.setbacks[2] if len(moved.setbacks) > 2 else 0
+        stamp_us = cause = 0
+        if origin is not None:
+            stamp_us, cause = max(0, origin.stamp_or_cause), max(0, -origin.stamp_or_cause)
+        elif not event.timer:
+            headers = event.packed_headers if type(event) is EventWithHeaders else b""
+            if self.message is not None and (self.message.cause or headers) and not start.cause:
+                cause = cause_of_call(self.message, self.sender_id, headers)
+        elif self.runner is not None:  # A plain handler's timer is never due in the past, so its time is as good as a stamp.
+            stamp_us, cause, _ = setting_of_timer(event.body)
+        if setbacks == NO_SETBACKS:
+            stamp_us = 0
+        elif not (origin or event).timer:
+            stamp_us = setbacks.stamp_of(event.at_us, is_imported=is_imported_id(self.sender_id))
+        cause = start.cause or cause
+        return start.stamp_us or stamp_us, cause, 0 if cause else start.salt or salt
+
+    def key(self) -> str:
+        self._use_cause()
+        stamp_us, cause, _ = self.key_parts()
+        return self._key(stamp_us, cause)
+
+    def position_key(self) -> str:
+        stamp_us, _, _ = self.key_parts()
+        return self._key(stamp_us, 0)
+
+    def seed(self, *, is_drawn_from: bool = False) -> str:
+        if is_drawn_from:
+            self._use_cause()
+        stamp_us, cause, salt = self.key_parts()
+        key = self._key(stamp_us, cause)
+        return key if cause else f"{key} {self.event.at_us}+{salt}" if salt else f"{key} {self.event.at_us}"
+
+    def cause_of_send(self, kind: int, session: str, method: str, arguments: Arguments) -> int:
+        if self._send_causes is None or self._send_causes.event is not self.event:
+            self._send_causes = SendCauses(self.event, self.seed())
+        return self._send_causes.next(kind, session, method, arguments)
+
+    def _key(self, stamp_us: int, cause: int) -> str:
+        place = f"c{cause:016x}" if cause else position_of(self.origin or self.event, stamp_us)
+        return call_key(self.own_sender, place, self.start.afresh_us)
+
+    def _use_cause(self) -> None:
+        """Note that the method gets a value that may derive from its cause (`CallStart.stored`). Any thread may call this."""
+        if self._cause_user is self.event or self.start.has_used_cause:
+            return
+        self._cause_user, self._is_use_new = self.event, True
+        attempt = None if self._requests is None else self._requests.attempt
+        if self.start.cause and attempt is not None and not attempt.is_straight and attempt.premises.unreached:
+            self.start = self.start._replace(cause=0)  # A worker that knows no causes has come here first.
+
+    def _record_use(self) -> None:
+        self._is_use_new = False
+        if self._requests is not None and (self.start.cause or self._requests.attempt.journal.requested):
+            self._requests.record_start()
 
 
 class CallServices(EventKeys):
@@ -140,9 +384,8 @@ class CallServices(EventKeys):
     def surroundings(self) -> Surroundings:
         if self._surroundings is None:
             handler = self.handled.handler
-            self._surroundings = Surroundings(
-                handler.function if handler.runner is None else handler.state, self.resources.values()
-            )
+            owner = handler.function if handler.runner is None else handler.state
+            self._surroundings = Surroundings(owner, self.resources.values())
         return self._surroundings
 
     def changed_fields(self) -> Collection[str]:
@@ -216,9 +459,9 @@ class CallServices(EventKeys):
         return steps
 
     def work(self, step: StepRun, function: Callable[[], Any]) -> Awaitable[Any]:
-        return (
-            self.step_work.run_step(self.handled, step, function) if tracer.spans is None else self._traced_work(step, function)
-        )
+        if tracer.spans is None:
+            return self.step_work.run_step(self.handled, step, function)
+        return self._traced_work(step, function)
 
     async def _traced_work(self, step: StepRun, function: Callable[[], Any]) -> Any:
         with nullcontext() if tracer.spans is None else tracer.spans.step(step.name):

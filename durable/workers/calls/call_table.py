@@ -11,7 +11,6 @@ from dataclasses import dataclass, field
 from enum import IntEnum, auto
 from typing import Any, Final, NamedTuple, Protocol
 
-from trilogue.actors.protocol.invariants import require
 from trilogue.actors.runtime.tasks import Timer
 from trilogue.durable.replay.asyncio_internals import depend_only_on
 from trilogue.durable.replay.attempt_timeouts import AttemptTimeout
@@ -33,32 +32,22 @@ _HOLDING: Final = TicketState.HOLDING
 _HOLDS_BOTH: Final = {stage for stage, needs in NEEDS.items() if needs == (_HOLD, _HOLD)}
 
 
+@dataclass(slots=True, eq=False)
 class CallPlaces:
     """Call `settle` after each input of the machine, or `give_back` if none of the call's code runs next.
 
-    `on_queued` tells the scheduler whether the call is only queued.
+    `_on_queued` tells the scheduler whether the call is only queued.
     """
 
-    __slots__ = ("_handled", "_machine", "_on_queued", "_slots", "_told_queued", "permit", "settled", "slot", "taking")
-
-    def __init__(
-        self,
-        handled: HandledSession,
-        machine: TaskMachine,
-        slot: PlaceTicket,
-        permit: Permit | None,
-        slots: AwaitedPool,
-        on_queued: Callable[[HandledSession, bool], None],
-    ) -> None:
-        self.slot = slot
-        self.permit = permit
-        self.settled: TaskStage | None = None  # `settle` has nothing to do in this stage.
-        self.taking = SharedWork()  # One branch at a time waits for the places.
-        self._handled = handled
-        self._machine = machine
-        self._slots = slots
-        self._on_queued = on_queued
-        self._told_queued = False
+    _handled: HandledSession
+    _machine: TaskMachine
+    slot: PlaceTicket
+    permit: Permit | None
+    _slots: AwaitedPool
+    _on_queued: Callable[[HandledSession, bool], None]
+    settled: TaskStage | None = None  # `settle` has nothing to do in this stage.
+    taking: SharedWork = field(default_factory=SharedWork)  # One branch at a time waits for the places.
+    _told_queued: bool = False
 
     async def settle(self) -> None:
         """Wait until the call has what it needs, and give back the rest. The permit comes first, because it is scarcer."""
@@ -109,13 +98,6 @@ class CallPlaces:
         elif self.permit is not None and needs.permit is PlaceNeed.LEND:
             self.permit.lend()
 
-    def validate(self) -> None:
-        """Raise `InvariantBroken` if the call holds something that it does not need."""
-        if (stage := self._machine.stage) is not ENDED and not self.taking.is_running:
-            needs, has_permit = NEEDS[stage], self.permit is not None and self.permit.is_held
-            require(needs.slot is _HOLD or self.slot.state is not _HOLDING, "a call in {} has no slot", stage.name)
-            require(needs.permit is _HOLD or not has_permit, "a call in {} has no permit", stage.name)
-
 
 class SuspensionPolicy(NamedTuple):
     """When a call that only waits is suspended. Its replay takes time for each entry of its journal, so it lingers for each."""
@@ -129,8 +111,7 @@ class CallHost(Host, Protocol):
     suspensions: SuspensionPolicy
     holds: StopHolds
 
-    def new_call(self, effect: CallHandlerEffect) -> HandlerCall:
-        """Create the call that `effect` asks for."""
+    def new_call(self, effect: CallHandlerEffect) -> HandlerCall: ...
 
     def report(self, handled: HandledSession, result: CallResult | None) -> None:
         """Report the result of a finished call to the dispatcher."""
@@ -232,7 +213,6 @@ class CallTable:
             self.sweep_timer.after(self.sweep_s)
 
     def interrupt(self, one: SupervisedCall, result: CallResult | None) -> None:
-        """Report this result, and cancel the call's task."""
         self.finish(one, result)
         interrupt(one.task)
 
@@ -260,7 +240,6 @@ class CallTable:
             self._reported.pop(one).set()
 
     async def await_report(self, one: SupervisedCall) -> None:
-        """Wait until the call has left the table, and ignore cancellations meanwhile."""
         while self.running.get(one.call.handled) is one:
             with contextlib.suppress(asyncio.CancelledError):
                 await self._reported.setdefault(one, asyncio.Event()).wait()

@@ -120,7 +120,6 @@ class RunningCalls:
         return one.call if one is not None and one.call.is_held else None
 
     def cancel(self, handled: HandledSession) -> None:
-        """Cancel the session's call if it is still running, and discard its results."""
         if (one := self._table.running.get(handled)) is not None:
             one.call.end()
             self._table.interrupt(one, None)
@@ -137,12 +136,6 @@ class RunningCalls:
         self._table.sweep_timer.stop()
         for one in [*self._table.running.values()]:
             self._table.forget(one)
-
-    def validate(self) -> None:
-        """Raise `InvariantBroken` if a call's state is inconsistent, or disagrees with its places. Only tests call this."""
-        for one in self._table.running.values():
-            one.call.machine.validate()
-            one.places.validate()
 
     async def _run_permitted(self, one: SupervisedCall, permit: Permit, run: Callable[[], Awaitable[None]]) -> None:
         """Run the call, and give back its permit when the handler has ended.

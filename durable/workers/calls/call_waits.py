@@ -124,7 +124,6 @@ class Suspensions:
                 one.task.add_done_callback(lambda _: last_resort.cancel())
 
     def copy_message_later(self, one: SupervisedCall) -> None:
-        """Copy the call's message to its journal if the call continues for `COPY_MESSAGE_S`."""
         if CallTimer.MESSAGE_COPY not in one.timers:
             one.set_timer(CallTimer.MESSAGE_COPY, COPY_MESSAGE_S, self._copy_message, one)
 

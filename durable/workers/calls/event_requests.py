@@ -14,15 +14,11 @@ from typing import Any, NamedTuple, Protocol
 
 from trilogue.actors.protocol.errors import MessageTooLarge, UsageError
 from trilogue.actors.protocol.format.handler_sessions import OpenWaits
-from trilogue.actors.protocol.format.marks import NO_SETBACKS, Setbacks
-from trilogue.actors.protocol.ids import is_imported_id
-from trilogue.commits.calls.call_messages import Arguments, CallMessage, cause_of_call, setting_of_timer
 from trilogue.commits.calls.continuations import Continuation
 from trilogue.commits.commit import pack
 from trilogue.commits.long_calls import LISTED_NAMES_MAX
 from trilogue.durable.call_machine import CallPhase
 from trilogue.durable.handlers.event import Event, EventWithHeaders
-from trilogue.durable.handlers.keys import SendCauses, call_key, position_of
 from trilogue.durable.handlers.running_call import NO_START, CallStart, start_of
 from trilogue.durable.replay.attempt import Attempt, AttemptHost
 from trilogue.durable.replay.branches import Branch, Branches
@@ -37,7 +33,6 @@ from trilogue.durable.replay.recorder import end_of
 from trilogue.durable.replay.step_runs import StepRun, interrupt, is_task_cancelled
 from trilogue.durable.replay.stopping import Stop
 from trilogue.durable.replay.waits import WaitRunner
-from trilogue.durable.workers.calls.commit_draft import CommitDraft
 from trilogue.durable.workers.calls.worker_services import StepServices
 from trilogue.durable.workers.failure_reports import FailuresHost, StepFailures
 from trilogue.values.comparing.surroundings import Surroundings
@@ -119,18 +114,14 @@ class RequestsHost(AttemptHost, AwaitingHost, FailuresHost, Protocol):
     step_work: StepServices
 
     @property
-    def context(self) -> Any:
-        """See `ChangesHost`."""
+    def context(self) -> Any: ...
 
     @property
-    def is_rebuilt(self) -> bool:
-        """See `ChangesHost`."""
+    def is_rebuilt(self) -> bool: ...
 
-    async def keep(self, deaths: int = 0) -> None:
-        """See `FailuresHost`."""
+    async def keep(self, deaths: int = 0) -> None: ...
 
-    def awaited_calls(self) -> AwaitedCalls:
-        """Return the awaited calls."""
+    def awaited_calls(self) -> AwaitedCalls: ...
 
     def surroundings(self) -> Surroundings:
         """Return what the handler has from outside its call."""
@@ -149,8 +140,6 @@ class RequestsHost(AttemptHost, AwaitingHost, FailuresHost, Protocol):
 
 
 class EventRequests:
-    """Creates each part of the attempt on first use."""
-
     def __init__(self, host: RequestsHost, attempt: Attempt) -> None:
         self.attempt = attempt
         self.steps: Steps | None = None
@@ -241,7 +230,6 @@ class EventRequests:
 
     @property
     def recorded_start(self) -> CallStart:
-        """What the journal has of the event's start (``handlers.running_call``)."""
         entry = self.attempt.journal.get(Kind.STARTED, "")
         return NO_START if entry is None else start_of(entry.value)
 
@@ -262,7 +250,6 @@ class EventRequests:
                 self.attempt.recorder.add(JournalEntry(Kind.STARTED, "", 0, start.stored()), is_decisive=is_decisive)
 
     def journal_end(self, room_bytes: int) -> Sequence[Any]:
-        """Return what the commit of a handler that has returned keeps of the journal (``replay.recorder``)."""
         end, attempt = () if self.awaited is None else self.awaited.journal_end(room_bytes), self.attempt
         if end or attempt.patches is None or not attempt.patches.has_new_answer:
             return end
@@ -368,7 +355,6 @@ class EventRequests:
         await self.end_children()
 
     async def end_children(self, *, is_accident: bool = False) -> None:
-        """Stop the children that are still awaited, and wait for their ends."""
         if self.awaited is not None:
             await self.awaited.given_up.end_remaining(is_accident=is_accident)
             await self.awaited.stops.await_stored()
@@ -399,82 +385,3 @@ class EventRequests:
                 text = f"it cannot enter step {outer[branch]!r} again, so nothing in that has undone step {entry.subject!r}"
                 self.attempt.cannot_compensate(f"{text}: compensate in the method, and not in a step's function")
                 return
-
-
-class EventKeys(CommitDraft):
-    """The keys' part of `CallServices`, which sets the attributes. `RunningCall` documents the public ones."""
-
-    __slots__ = ("_cause_user", "_is_use_new", "_requests", "_send_causes", "message", "origin", "own_sender", "start")
-
-    _cause_user: Event | None  # The last event whose method has used its cause.
-    _is_use_new: bool  # True until the journal has been told of that use.
-    _requests: EventRequests | None
-    _send_causes: SendCauses | None
-    message: CallMessage | None
-    origin: Continuation | None
-    own_sender: str
-    start: CallStart
-
-    def key_parts(self) -> tuple[int, int, int]:
-        """Return the current event's stamp, cause and salt. It keeps those of its first request."""
-        start = self.start
-        if self._requests is not None and self._requests.attempt.journal.requested:
-            return start.stamp_us, start.cause, start.salt
-        event, origin, setbacks, moved = self.event, self.origin, self.host.setbacks, self._effect.commit.moved
-        salt = self.host.salt
-        if moved is not None and 0 < (event if origin is None else origin).seq <= moved.upto:
-            setbacks, salt = Setbacks.of(moved.setbacks), moved.setbacks[2] if len(moved.setbacks) > 2 else 0
-        stamp_us = cause = 0
-        if origin is not None:
-            stamp_us, cause = max(0, origin.stamp_or_cause), max(0, -origin.stamp_or_cause)
-        elif not event.timer:
-            headers = event.packed_headers if type(event) is EventWithHeaders else b""
-            if self.message is not None and (self.message.cause or headers) and not start.cause:
-                cause = cause_of_call(self.message, self.sender_id, headers)
-        elif self.runner is not None:  # A plain handler's timer is never due in the past, so its time is as good as a stamp.
-            stamp_us, cause, _ = setting_of_timer(event.body)
-        if setbacks == NO_SETBACKS:
-            stamp_us = 0
-        elif not (origin or event).timer:
-            stamp_us = setbacks.stamp_of(event.at_us, is_imported=is_imported_id(self.sender_id))
-        cause = start.cause or cause
-        return start.stamp_us or stamp_us, cause, 0 if cause else start.salt or salt
-
-    def key(self) -> str:
-        self._use_cause()
-        stamp_us, cause, _ = self.key_parts()
-        return self._key(stamp_us, cause)
-
-    def position_key(self) -> str:
-        stamp_us, _, _ = self.key_parts()
-        return self._key(stamp_us, 0)
-
-    def seed(self, *, is_drawn_from: bool = False) -> str:
-        if is_drawn_from:
-            self._use_cause()
-        stamp_us, cause, salt = self.key_parts()
-        key = self._key(stamp_us, cause)
-        return key if cause else f"{key} {self.event.at_us}+{salt}" if salt else f"{key} {self.event.at_us}"
-
-    def cause_of_send(self, kind: int, session: str, method: str, arguments: Arguments) -> int:
-        if self._send_causes is None or self._send_causes.event is not self.event:
-            self._send_causes = SendCauses(self.event, self.seed())
-        return self._send_causes.next(kind, session, method, arguments)
-
-    def _key(self, stamp_us: int, cause: int) -> str:
-        place = f"c{cause:016x}" if cause else position_of(self.origin or self.event, stamp_us)
-        return call_key(self.own_sender, place, self.start.afresh_us)
-
-    def _use_cause(self) -> None:
-        """Note that the method gets a value that may derive from its cause (`CallStart.stored`). Any thread may call this."""
-        if self._cause_user is self.event or self.start.has_used_cause:
-            return
-        self._cause_user, self._is_use_new = self.event, True
-        attempt = None if self._requests is None else self._requests.attempt
-        if self.start.cause and attempt is not None and not attempt.is_straight and attempt.premises.unreached:
-            self.start = self.start._replace(cause=0)  # A worker that knows no causes has come here first.
-
-    def _record_use(self) -> None:
-        self._is_use_new = False
-        if self._requests is not None and (self.start.cause or self._requests.attempt.journal.requested):
-            self._requests.record_start()

@@ -90,7 +90,6 @@ class EventWriters:
             writer.abandon()
 
     def close(self) -> None:
-        """Stop all writers, and drop the commits that wait for them."""
         self.is_closed = True
         for session in [*self.by_session]:
             self.abandon(session)
@@ -238,7 +237,6 @@ class EventWriter:
         return False
 
     async def _may_write(self) -> bool:
-        """Make sure that no other worker has taken over."""
         now_s = self._writers.loop.time()
         if not self._is_stopped and (self._checked_s is None or now_s - self._checked_s >= CHECK_S):
             self._checked_s = now_s

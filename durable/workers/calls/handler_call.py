@@ -82,7 +82,6 @@ class _StopMissed(asyncio.CancelledError):
 
 
 def _hidden_by(sends: Iterable[tuple[str, Content]]) -> dict[str, int]:
-    """Return the highest `after` of the grants among these sends, by session."""
     bodies = (body for session, body in sends if session.startswith(GRANTS) and isinstance(body, bytes))
     return dict(sorted(pair for body in bodies for pair in hidden_upto(changes_in(body)).items()))
 
@@ -106,7 +105,6 @@ class HandlerCall(CallServices):
         self.outcome: CallResult | None = None  # The return value of `run`.
 
     async def load_arguments(self, wanted: ValueRead[Arguments]) -> None:
-        """Read the large arguments of the first event, before `run`."""
         self.large_values().loaded = await self.host.read_value(self.handled, wanted)
 
     async def review_children(self) -> None:
@@ -292,9 +290,8 @@ class HandlerCall(CallServices):
             try:
                 await requests.finish_stop()
             except (Exception, Superseded) as other:
-                return self.result_of_failure(
-                    error if isinstance(other, Superseded) and isinstance(error, Exception) else other
-                )
+                keeps_error = isinstance(other, Superseded) and isinstance(error, Exception)
+                return self.result_of_failure(error if keeps_error else other)
             if self._obstacle(error := self._lost_undoing(error, outer_error) or error) is None:
                 if (failure := requests.failure_after_stop(error)) is None:
                     return self._stopped(error)
@@ -368,9 +365,8 @@ class HandlerCall(CallServices):
 
     def _stored_event(self) -> StoredEvent:
         event = next(self._events()) if self.unreadable is UnreadablePart.STATE else self.event
-        return StoredEvent(
-            event.seq, self.sender_id, event.body, event.packed_headers if type(event) is EventWithHeaders else b""
-        )
+        headers = event.packed_headers if type(event) is EventWithHeaders else b""
+        return StoredEvent(event.seq, self.sender_id, event.body, headers)
 
     def result_of_failure(self, error: BaseException) -> CallResult:
         if (obstacle := self._obstacle(error)) is not None:
@@ -395,7 +391,6 @@ class HandlerCall(CallServices):
         return replace(failed, error=error if self.is_answered else None, cause=cause, is_half_done=is_half_done)
 
     def _is_deliberate(self, error: BaseException) -> bool:
-        """Return whether this error is a refusal, or the method has compensated for it."""
         return retries.is_refusal(error) or (self._requests is not None and self._requests.attempt.compensations.covers(error))
 
     def _would_keep_half(self, error: BaseException) -> bool:

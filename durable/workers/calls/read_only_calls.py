@@ -5,6 +5,7 @@ import contextlib
 import decimal
 import secrets
 from collections.abc import Callable
+from dataclasses import dataclass
 from functools import partial
 
 from trilogue import wire
@@ -17,7 +18,6 @@ from trilogue.client.commit_io.partition_io import PartitionAccess, retry_foreve
 from trilogue.commits.calls.call_messages import Party, kind_and_method
 from trilogue.commits.calls.outcomes import describe_error
 from trilogue.commits.chunked_log import is_manifest
-from trilogue.commits.commit import GroupSessionNames
 from trilogue.commits.commit_codec import commit_of
 from trilogue.durable.handlers.group import Group, Handler
 from trilogue.durable.handlers.resources import Resources
@@ -30,31 +30,24 @@ from trilogue.values.collections.references import State
 from trilogue.values.value_format import VALUE_BYTES_MAX, over_limit_text
 
 
+@dataclass(eq=False)
 class ReadOnlyServer:
     """Runs one partition's read-only calls.
 
-    `cached_state(session, number)` returns the `state` field of the session's commit `number` or a later one, if in memory.
+    `_cached_state(session, number)` returns the `state` field of the session's commit `number` or a later one, if in memory.
     """
 
-    def __init__(
-        self,
-        group: Group,
-        names: GroupSessionNames,
-        access: PartitionAccess,
-        tasks: Tasks,
-        cached_state: Callable[[str, int], bytes | None],
-        permits: Permits,
-        resources: Resources,
-        states: StateLoader,
-    ) -> None:
-        self._states = states
-        self._group = group
-        self._names = names
-        self._access = access
-        self._tasks = tasks
-        self._cached_state = cached_state
-        self._permits = permits
-        self._resources = resources
+    _group: Group
+    _access: PartitionAccess
+    _tasks: Tasks
+    _cached_state: Callable[[str, int], bytes | None]
+    _permits: Permits
+    _resources: Resources
+    _states: StateLoader
+
+    def __post_init__(self) -> None:
+        access = self._access
+        self._names = access.names_of(self._group.name)
         self._slots = AwaitedPool(pool_with_reserves(access.limits.calls_at_once_max, access.limits))
         self._waiting: dict[tuple[Connection, int], asyncio.Task[None]] = {}  # The calls that have not begun, by ticket.
         self._beginning = asyncio.Lock()

@@ -20,6 +20,7 @@ from collections.abc import AsyncIterator, Callable, Coroutine, Hashable, Mappin
 from concurrent.futures import Future
 from contextlib import suppress
 from contextvars import Context, copy_context
+from dataclasses import dataclass, field
 from functools import partial
 from queue import SimpleQueue
 from types import CoroutineType
@@ -49,7 +50,6 @@ class ThreadJob:
         self._error: BaseException | None = None
 
     def run(self) -> None:
-        """Call the function, and keep its outcome."""
         assert self._function is not None
         try:
             self._result = self._function()
@@ -59,7 +59,6 @@ class ThreadJob:
         del self  # The error's traceback has this frame.
 
     def take(self) -> Any:
-        """Return the function's result or raise its error, and forget both."""
         try:
             if self._error is not None:
                 raise self._error
@@ -86,7 +85,6 @@ class StepThreads:
         inbox.put(job)
 
     def close(self) -> None:
-        """End each thread as soon as it is idle."""
         with self._lock:
             self._is_closed = True
             while self._idle:
@@ -131,27 +129,16 @@ class UnendedRuns:
             loop.call_soon_threadsafe(self.end, key, run, context=Context())
 
 
+@dataclass(eq=False)
 class StepWork:
-    """`places` bounds the running plain steps, and `threads` has the worker's threads for each handler's pattern."""
-
-    def __init__(
-        self,
-        calls: RunningCalls,
-        places: AwaitedPool,
-        threads: Mapping[str, StepThreads],
-        unended: UnendedRuns,
-        wrap: StepWrapper | None,
-        warn: Callable[[str, str], None],
-        limits: Limits,
-    ) -> None:
-        self._calls = calls
-        self._warning_s = limits.earlier_run_warning_ms / 1000
-        self._places = places
-        self._threads = threads
-        self._unended = unended
-        self._wrap = wrap
-        self._warn = warn
-        self._tickets: dict[StepRun, PlaceTicket] = {}
+    _calls: RunningCalls
+    _places: AwaitedPool  # It bounds the running plain steps.
+    _threads: Mapping[str, StepThreads]  # The worker's threads for each handler's pattern.
+    _unended: UnendedRuns
+    _wrap: StepWrapper | None
+    _warn: Callable[[str, str], None]
+    _limits: Limits
+    _tickets: dict[StepRun, PlaceTicket] = field(default_factory=dict)
 
     async def run_step(self, handled: HandledSession, step: StepRun, function: Callable[[], Any]) -> Any:
         """Return the function's result, once the call may work."""
@@ -189,9 +176,8 @@ class StepWork:
     async def _await_earlier_run(self, session: str, key: Hashable, step: StepRun) -> None:
         text = f"step {step.name!r} of {session!r} cannot run again until its earlier run has ended"
         text = f"{text}: give the step's work a timeout of its own, because a thread cannot be cancelled"
-        warning = asyncio.get_running_loop().call_later(
-            self._warning_s, self._warn, f"earlier run {session.partition('/')[0]}", text, context=Context()
-        )
+        warn = partial(self._warn, f"earlier run {session.partition('/')[0]}", text)
+        warning = asyncio.get_running_loop().call_later(self._limits.earlier_run_warning_ms / 1000, warn, context=Context())
         try:
             while (earlier := self._unended.by_step.get(key)) is not None:
                 if earlier.join is not None and earlier.leftovers:

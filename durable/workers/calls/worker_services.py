@@ -30,12 +30,10 @@ class Host(Protocol):
     resources: Resources
 
     @property
-    def step_work(self) -> StepServices:
-        """The runner of the call's steps."""
+    def step_work(self) -> StepServices: ...
 
     @property
-    def called(self) -> CalledActors:
-        """The worker's requests about called actors."""
+    def called(self) -> CalledActors: ...
 
     @property
     def salt(self) -> int:

@@ -69,7 +69,6 @@ class PartitionTurns:
 
     @property
     def is_free(self) -> bool:
-        """Whether no partition waits for a turn."""
         return not self._waiting
 
     def _run(self) -> None:
@@ -101,7 +100,6 @@ class Sends:
         self._in_flight = 0  # Counts only the sends of wide commits.
 
     def post(self, send: SendEffect) -> None:
-        """Write the send now, or once earlier ones are stored."""
         if send.handled.commit is None or len(send.handled.commit.sends) <= NARROW_TARGETS_MAX:
             self._write(send, self._on_written)
         elif self._in_flight < WIDE_SENDS_AT_ONCE_MAX:

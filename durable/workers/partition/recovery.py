@@ -3,7 +3,7 @@
 **Marks** show that workers keep dying in a share's backlog, at no cost per message. When a worker gains shares, it marks them
 in the log before calling any handler. It clears the marks once the backlog is handled. So a worker that finds a mark on a
 gained share knows that its predecessor did not finish. Each call then claims its session before the handler runs
-(`set_careful`). If the worker crashes, the claim shows which session was running. The record is [count, packed marks], with a
+(`is_careful`). If the worker crashes, the claim shows which session was running. The record is [count, packed marks], with a
 count above zero if anything is marked.
 
 **Contests** are described in ``protocol.delivery.contests``. The watchdog's thread answers for a blocked worker. So a contest
@@ -44,7 +44,7 @@ async def recover(
     """Mark the worker's shares, then set `counted`. Clear the marks when frame `backlog_upto` is handled."""
     _, before = await _change_marks(access, names, lambda marks: marks | dispatcher.shares)
     if before & gained:
-        dispatcher.set_careful(True)
+        dispatcher.is_careful = True
     counted.set()
     dispatcher.owns_since(backlog_upto)
     await asyncio.sleep(POLL_S)
@@ -53,7 +53,7 @@ async def recover(
     backlog = [(handled, handled.head) for handled in dispatcher.busy.values()]
     while backlog := [(handled, head) for handled, head in backlog if _may_kill_unnoticed(dispatcher, handled, head)]:  # noqa: ASYNC110
         await asyncio.sleep(POLL_S)
-    dispatcher.set_careful(False)
+    dispatcher.is_careful = False
     number, _ = await _change_marks(access, names, lambda marks: marks & ~dispatcher.shares)
     with contextlib.suppress(TrilogueError):
         await access.history.trim(names.takeovers, number)

@@ -7,6 +7,7 @@ have batches of their own. After a division, each read and write goes to the par
 import asyncio
 import secrets
 from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
 from functools import partial
 from itertools import takewhile
 from operator import itemgetter
@@ -76,29 +77,23 @@ class _Batcher[T]:
         return self._work([item for _, item in here], access, names)
 
 
+@dataclass(eq=False)
 class SessionIO:
-    """The I/O of one partition. Each input goes to the dispatcher that `now` returns, whose clock is then up to date."""
+    """The I/O of one partition. Each input goes to the dispatcher that `_now` returns, whose clock is then up to date."""
 
-    def __init__(
-        self,
-        access: PartitionAccess,
-        names: GroupSessionNames,
-        worker: SharedServices,
-        dispatcher: Dispatcher,
-        now: Callable[[], Dispatcher],
-        is_alive: Callable[[Claim, set[str]], bool],
-    ) -> None:
-        self.tasks = worker.tasks
-        self.token = worker.token
-        self.limits = limits = access.limits
+    _access: PartitionAccess
+    _names: GroupSessionNames
+    _worker: SharedServices
+    _dispatcher: Dispatcher
+    _now: Callable[[], Dispatcher]
+    _is_alive: Callable[[Claim, set[str]], bool]
+
+    def __post_init__(self) -> None:
+        self.tasks = self._worker.tasks
+        self.token = self._worker.token
+        self.limits = limits = self._access.limits
         self.is_marked = asyncio.Event()  # Set once `recover` has marked the gained shares.
-        self.events = EventWriters(self, names)
-        self._access = access
-        self._names = names
-        self._worker = worker
-        self._dispatcher = dispatcher
-        self._now = now
-        self._is_alive = is_alive
+        self.events = EventWriters(self, self._names)
         self._checks = _Batcher(self, self._check, limits.records_sessions_max)
         self._trims = _Batcher(self, self._trim, limits.trims_at_once_max)
         # These two are indexed by `HandledSession.is_prompt`.
@@ -129,7 +124,6 @@ class SessionIO:
         return access, access.names_of(self._names.group)
 
     async def in_partition_of[T](self, session: str, work: Callable[[PartitionAccess, GroupSessionNames], Awaitable[T]]) -> T:
-        """Retry `work` in the session's current partition until the system responds."""
         return await self._access.links.across(lambda _: retry_forever(partial(work, *self.partition_of(session))))
 
     async def is_newest(self, handled: effects.HandledSession) -> bool:
@@ -142,7 +136,7 @@ class SessionIO:
     # ------------------------------------------------------------------ effects that have a task each
 
     async def _do(self, effect: effects.Effect) -> None:
-        access, now, keeper = self._access, self._now, self._worker.failures
+        access, now, dispatcher, keeper = self._access, self._now, self._dispatcher, self._worker.failures
         match effect:
             case effects.DelayEffect(handled, ms):
                 await asyncio.sleep(ms / 1000)
@@ -176,12 +170,6 @@ class SessionIO:
             case effects.FindChainEffect(handled):
                 found = await self.in_partition_of(handled.session, partial(keeper.find, effect))
                 now().failed_calls.chain_found(effect, found)
-            case _:
-                await self._do_for_partition(effect)
-
-    async def _do_for_partition(self, effect: effects.Effect) -> None:
-        access, now, dispatcher = self._access, self._now, self._dispatcher
-        match effect:
             case effects.ReadFramesEffect():
                 upto, runs = await retry_forever(partial(access.frames, *effect, dispatcher.progress.started))
                 now().frames_read(effect, upto, runs)

@@ -41,7 +41,7 @@ each of them may stop at any point. Work is then duplicated, but takes effect on
 
 The ``scheduler`` decides when a session with new messages begins, and ``partition_progress`` has the partition's alarms and
 checkpoints. ``pending_events`` watches claims, and ``state_keeper`` loads and stores large states. ``next_commits`` covers
-sleeps, signals and stops, and ``failed_events`` and ``endings`` cover failures.
+sleeps, signals and stops, and ``failed_events`` covers failures.
 """
 
 from collections import OrderedDict
@@ -69,7 +69,7 @@ from trilogue.commits.long_calls import Timeouts, remaining, unreceived_among
 from trilogue.commits.state_log import INLINE_BYTES_MAX, StoredState
 from trilogue.commits.timers import first_due_us
 from trilogue.durable.call_machine import CallMachine
-from trilogue.durable.workers.rules import endings, pending_events, validation
+from trilogue.durable.workers.rules import failed_events, pending_events
 from trilogue.durable.workers.rules.effects import (
     CallHandlerEffect,
     CallResult,
@@ -123,7 +123,6 @@ from trilogue.durable.workers.rules.next_commits import (
     with_callers,
 )
 from trilogue.durable.workers.rules.old_imports import displaced_writes
-from trilogue.durable.workers.rules.parties import PartyLoad
 from trilogue.durable.workers.rules.partition_progress import NEVER, PartitionProgress
 from trilogue.durable.workers.rules.pending_events import deaths_of, guarded, next_events, pause_before, watch_claim
 from trilogue.durable.workers.rules.phases import COMMITTING, IDLE, READY, RUNNING, Phase
@@ -166,7 +165,7 @@ class Dispatcher:
 
         A worker's dispatchers share one `cache`.
         """
-        self._is_careful = False
+        self.is_careful = False  # True while calls claim first, because an earlier worker has died on this backlog.
         self._worker = worker
         self._token = token
         self.now_us = 0
@@ -186,10 +185,6 @@ class Dispatcher:
         self.states = StateKeeper(names, limits, cache or StateCache(limits.cached_states_bytes_max))
         self.failed_calls = FailedCalls(names, limits, self.effects, self._commit, self._advance)
         self.progress = PartitionProgress(self, names, patterns, limits)
-
-    def validate(self) -> None:
-        """Raise `InvariantBroken` if the state is inconsistent. This visits every session, so only tests call it."""
-        validation.validate_sessions(self, self._idle, self._idle_bytes)
 
     # ------------------------------------------------------------------ the partition
 
@@ -213,10 +208,6 @@ class Dispatcher:
         `frame` is the partition's last frame at the time when this worker last gained a share (*first message*).
         """
         self._unseen_after = max(frame, self.progress.frame or 0)
-
-    def set_careful(self, is_careful: bool) -> None:
-        """Set whether calls claim their sessions first, because an earlier worker has died on this backlog."""
-        self._is_careful = is_careful
 
     def cached_state(self, session: str, number: int) -> bytes | None:
         """Return the `state` field of the session's commit `number` or a later one, or None if no such commit is in memory."""
@@ -319,7 +310,6 @@ class Dispatcher:
         return None if session.startswith(HIDDEN) or not self.owns(session) else self._handler_of(session)
 
     def _wake(self, session: str, handler: Handler) -> HandledSession:
-        """Mark the session busy, and give it its queued runs."""
         handled = self._idle.pop(session, None)
         if handled is not None:
             self._idle_bytes -= handled.commit_bytes
@@ -492,8 +482,8 @@ class Dispatcher:
         machine = CallMachine()
         call = handled, commit, timer, runs, machine, _ON_DEMAND, 0, state, journal
         effect = _new(CallHandlerEffect, call)
-        if commit.claim is not None or self._is_careful or commit.cursor < handled.claims.singly_upto:
-            effect = guarded(effect, self._is_careful)
+        if commit.claim is not None or self.is_careful or commit.cursor < handled.claims.singly_upto:
+            effect = guarded(effect, self.is_careful)
             if effect.deaths >= pending_events.DEATHS_MAX:
                 self.failed_calls.after_deaths(effect, self.now_us)
                 return
@@ -516,11 +506,7 @@ class Dispatcher:
                 self.call_awaits(handled)
 
     def loaded(self, handled: HandledSession, number: int, body: bytes | None, head: int) -> None:
-        """Handle a loaded commit.
-
-        `body` is None if the commit is absent or trimmed. `head` is the session's last seq, or 0 if the load did not request
-        it.
-        """
+        """Handle a loaded commit. `body` is None if that is absent or trimmed. `head` is the last seq, or 0 if not read."""
         handled.unblock(Phase.LOADING)
         before = handled.commit
         handled.number = number
@@ -656,7 +642,7 @@ class Dispatcher:
                 self.effects.append(SignalCallEffect(handled))
             if lost is not None:
                 signals = [*lost.signals, *remaining(added, lost.cursor, {})]
-                lost = endings.with_late_signals(lost, added)._replace(cancelled=newest.cancelled, signals=signals)
+                lost = failed_events.with_late_signals(lost, added)._replace(cancelled=newest.cancelled, signals=signals)
                 self._write(handled, lost, waiter)
         elif waiter is not None:
             self.effects.append(ResumeCallEffect(waiter, False))
@@ -669,12 +655,11 @@ class Dispatcher:
         sends: Sequence[tuple[str, Content]] = ()
         passed = commit.passing_cancelled(outcome, handled.number + 1, self._limits)
         if runner is not None:
-            passed = endings.cancelling(passed, event := pending_events.next_message(handled, commit.cursor))
+            passed = failed_events.cancelling(passed, event := pending_events.next_message(handled, commit.cursor))
             sends = runner.error_replies(event, outcome) if why == Cancellation.REQUESTED else ()
         self._commit(handled, passed, sends)
 
     def past_deleted(self, handled: HandledSession) -> None:
-        """Resume a session whose handler has forgotten it (*forgetting*)."""
         handled.unblock(Phase.DELETING)
         assert handled.commit is not None
         self._commit(handled, handled.commit._replace(is_forgotten=False))
@@ -714,10 +699,7 @@ class Dispatcher:
         self._advance(handled)
 
     def _watch_call(self, handled: HandledSession) -> None:
-        """Cancel a running call, check its commit or renew its claim, as needed.
-
-        This method is used only while the call has no result that waits to be committed.
-        """
+        """Cancel a running call that has no uncommitted result, or check its commit, or renew its claim."""
         commit, machine = handled.commit, handled.machine
         assert machine is not None
         if commit is None or (commit.parked is not None and commit.needs_operator):
@@ -733,10 +715,6 @@ class Dispatcher:
         return commit.claim is not None and commit.claim.token == self._token
 
     # ------------------------------------------------------------------ calls and their results
-
-    def call_detached(self, effect: CallHandlerEffect) -> PartyLoad:
-        """Note that the call runs in a task, where it may wait for a long time, and return its party."""
-        return self.scheduler.detach(effect)
 
     def call_awaits(self, handled: HandledSession) -> None:
         """Note that the session's call awaits an actor. It gives up its turn, because that actor may need one."""
@@ -840,7 +818,6 @@ class Dispatcher:
         self._commit(handled, commit, sends)
 
     def _commit_progress(self, handled: HandledSession, last: HandlerCommit, result: CallResult, state: bytes) -> None:
-        """Write the commit of a call that continues, with a claim."""
         deaths = deaths_of(handled, last) if result.is_claim else result.deaths
         is_further = has_progressed(last, result)
         progress_us = self.now_us if is_further else last.claim.progress_us if last.claim else 0
@@ -916,7 +893,7 @@ class Dispatcher:
     ) -> None:
         """Write the next commit with `sends`. If needed, also schedule a timer wake-up or list the session as parked."""
         if (continuing := handled.continuing) is not None and commit.cursor >= continuing.seq and handled.commit is not None:
-            commit, handled.continuing = endings.settling(commit, handled.commit, continuing), None
+            commit, handled.continuing = failed_events.settling(commit, handled.commit, continuing), None
         if commit.signals and (unreceived := unreceived_among(commit.signals, commit.cursor, commit.taken)):
             commit = commit._replace(signals=[one for one in commit.signals if one.seq > commit.cursor] or ())
             sends = [*sends, *reporting(self._names, handled.session, unreceived)]
@@ -991,7 +968,6 @@ class Dispatcher:
         return is_stored
 
     def checkpoint_written(self, write: WriteCheckpointEffect, outcome: RunOutcome | None) -> None:
-        """Handle the outcome of writing a checkpoint, which is None if it is unknown."""
         self.progress.checkpoint_written(write, self._settle(write.session, write.number, len(write.body), outcome))
 
     def commit_written(self, write: WriteCommitEffect, outcome: RunOutcome | None) -> None:

@@ -20,7 +20,6 @@ from trilogue.commits.state_log import StateWrite, StoredState
 from trilogue.commits.timers import Timers
 from trilogue.durable.call_machine import CallMachine, WaitReport
 from trilogue.durable.replay.call_values import ValueWrite
-from trilogue.durable.workers.rules.endings import RunningContinuation
 from trilogue.durable.workers.rules.parties import PartyLoad
 from trilogue.durable.workers.rules.phases import BLOCKED, IDLE, READY, RUNNING, TRANSITIONS, Phase
 from trilogue.values.collections.references import State
@@ -125,6 +124,13 @@ class ForeignClaims(NamedTuple):
 
 
 _NO_CLAIMS: Final = ForeignClaims()
+
+
+class RunningContinuation(NamedTuple):
+    """The session's next message, which has its inheritance."""
+
+    seq: int
+    continuation: Continuation
 
 
 @dataclass(slots=True, eq=False, repr=False)

@@ -83,7 +83,6 @@ def with_signals(commit: HandlerCommit, last: HandlerCommit, report: WaitReport 
 
 
 def reporting(names: GroupSessionNames, session: str, signals: Sequence[Unreceived]) -> list[tuple[str, bytes]]:
-    """Return the sends of the commit that reports these signals, if any (``bookkeeping.session_lists``)."""
     return [(names.unreceived_signals(session), pack(signals)), (names.unreceived_list, session.encode())] if signals else []
 
 

@@ -170,7 +170,6 @@ class PlacePool:
         return False
 
     def grant(self) -> list[PlaceTicket]:
-        """Give out the free places, and return their new holders."""
         granted = []
         while self._queues:
             method = min(self._queues, key=lambda one: self._held_by.get(one, 0))
@@ -182,7 +181,6 @@ class PlacePool:
         return granted
 
     def lend(self, ticket: PlaceTicket) -> None:
-        """Free the ticket's place, if it holds one."""
         if ticket.state is _HOLDING:
             self._free(ticket)
             ticket.state = TicketState.LENDING

@@ -126,7 +126,6 @@ class PartitionProgress:
 
     @property
     def may_read_ahead(self) -> bool:
-        """Whether the feed goes on while there is a gap."""
         return not self.begin
 
     @property
@@ -206,7 +205,6 @@ class PartitionProgress:
     # ------------------------------------------------------------------ the gap
 
     def missed(self, above: int, upto: int) -> None:
-        """Extend the gap by the frames `above` + 1 to `upto`."""
         self._gap = range(self._gap.start if self._gap else above, upto)
 
     def caught_up(self, effect: ReadFramesEffect, upto: int, runs: int) -> bool:

@@ -109,10 +109,7 @@ def runs_up_to(runs: Sequence[PendingRun], seq: int) -> list[PendingRun]:
 
 
 def runs_after(handled: HandledSession, cursor: int) -> list[PendingRun]:
-    """Drop the buffered message runs up to seq `cursor`.
-
-    Return the remaining runs, or [] if they do not continue at `cursor` + 1.
-    """
+    """Drop the buffered runs up to seq `cursor`. Return the others, or [] if they do not continue at `cursor` + 1."""
     waiting, done = handled.waiting, 0
     for run in waiting:
         if run.first_seq + len(run.bodies) > cursor + 1:
@@ -198,7 +195,6 @@ def awaits_decision(commit: HandlerCommit) -> bool:
 
 
 def repeating_text(call: OutgoingCall) -> str:
-    """Return why an imported call is parked before it makes this call."""
     return (
         f"this imported call has already run in another system, and would call {call.method} of {call.session!r} a second "
         "time, with effects and an outcome that may differ. An export with states moves the actor without running it"

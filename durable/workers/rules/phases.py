@@ -6,7 +6,7 @@ call at that time, and otherwise to `READY`. An ordinary call to a cached sessio
 
     IDLE -> READY -> RUNNING -> READY -> COMMITTING -> READY -> IDLE
 
-A new phase needs a row in `TRANSITIONS`, and its invariants in ``validation``.
+A new phase belongs to one of the two sets below, and needs its invariants in `tests/support/invariants.py`.
 """
 
 from collections.abc import Mapping, Set
@@ -72,22 +72,7 @@ TRANSITIONS: Final[Mapping[Phase, Set[Phase]]] = {
     IDLE: {READY},
     READY: {IDLE, RUNNING, Phase.REBASING, *_ONLY_BETWEEN_CALLS, *_ALSO_DURING_CALLS},
     RUNNING: {READY, Phase.REBASING, *_ALSO_DURING_CALLS},
-    Phase.LOADING: {READY},
-    Phase.LOADING_LOG: {READY},
-    Phase.TRIMMING_LOGS: {READY},
-    Phase.READING: {READY},
-    Phase.SEARCHING: {READY},
-    Phase.DELETING: {READY},
-    Phase.FINDING_CHAIN: {READY},
-    Phase.KEEPING: {READY},
-    Phase.PUBLISHING: {READY},
-    Phase.CHECKING: {READY, RUNNING},
-    Phase.DELAYED: {READY, RUNNING},
-    Phase.WRITING_CHUNKS: {READY, RUNNING},
-    Phase.WRITING_VALUES: {READY, RUNNING},
-    Phase.CLOSING: {READY, RUNNING},
-    COMMITTING: {READY, RUNNING},
-    Phase.SENDING: {READY, RUNNING},
-    Phase.REBASING: {READY, RUNNING},
+    **{phase: {READY} for phase in _ONLY_BETWEEN_CALLS},
+    **{phase: {READY, RUNNING} for phase in (*_ALSO_DURING_CALLS, Phase.REBASING)},
 }
 """The phases that may follow each phase."""

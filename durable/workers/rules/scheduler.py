@@ -26,13 +26,12 @@ A worker reads its feed much faster than it runs handlers. So it reads ahead, an
 """
 
 from collections import Counter, OrderedDict
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple
 
 import msgpack
 
 from trilogue.actors.protocol.format.records import Run
-from trilogue.actors.protocol.invariants import require
 from trilogue.actors.protocol.limits import Limits
 from trilogue.commits.commit import pack
 from trilogue.durable.workers.rules.effects import CallHandlerEffect, HandledSession
@@ -65,7 +64,6 @@ class Backlog:
 
     @property
     def wants_old_runs(self) -> bool:
-        """Whether there is memory for more runs from a store."""
         return self._old_bytes <= self._bytes_max
 
     @property
@@ -170,17 +168,6 @@ class CallScheduler:
         self._heavy_slots = slots - slots // limits.places_per_reserve_min
         self._working_max = limits.checkpoint_sessions_max * 3 // 4
 
-    def validate(self, busy: Collection[HandledSession]) -> None:
-        """Raise `InvariantBroken` unless the counts agree with the busy sessions."""
-        require(self._queued.keys() <= self.waiting.keys() <= {*busy}, "a queued session waits, and a waiting one is busy")
-        require(all(one.is_active and one.party for one in self.starting), "a starting session is active")
-        require(not any(one.is_active for one in self._queued), "a queued session is not active")
-        active = Counter(one.party for one in busy if one.is_active)
-        waiting, queued = Counter(one.party for one in self.waiting), Counter(one.party for one in self._queued)
-        for party in filter(None, {one.party for one in busy}):
-            counts = active[party], waiting[party], queued[party]
-            require((party.active, party.waiting, party.queued) == counts, "a party counts its sessions")
-
     # ------------------------------------------------------------------ whose turn it is
 
     def has_turn(self, party: PartyLoad, working: int) -> bool:
@@ -238,7 +225,6 @@ class CallScheduler:
     # ------------------------------------------------------------------ what the sessions do
 
     def begin(self, handled: HandledSession, party: PartyLoad) -> None:
-        """Give the party's turn to a session that was idle."""
         handled.party, handled.source_key = party, party.source.key
         handled.is_prompt = party.source.active < self._light_max and not party.queued
         handled.has_had_call = False
@@ -246,7 +232,6 @@ class CallScheduler:
         self.starting.add(handled)
 
     def end_turn(self, handled: HandledSession) -> None:
-        """Stop counting the session as active, if it is."""
         handled.is_prompt = False
         if handled.is_active and handled.party is not None:
             _count_active(handled, handled.party, -1)
@@ -319,7 +304,6 @@ class CallScheduler:
         return True
 
     def released(self) -> Iterator[Alarm]:
-        """Remove and yield the deferred alarms for which there is room."""
         for pattern, alarms in [*self.deferred.items()]:
             for _ in range(min(len(alarms), self._waiting_max - self._waiting_by_handler[pattern])):
                 yield alarms.popitem(last=False)[1]

@@ -4,8 +4,6 @@ from collections.abc import Collection, Mapping
 
 
 class WaitGraph:
-    """Which actors are working, and which actors each one awaits."""
-
     def __init__(self) -> None:
         self._awaited: dict[str, Collection[str]] = {}
         self._working: set[str] = set()
@@ -26,7 +24,6 @@ class WaitGraph:
         return {one for one in self._leading_to_work().intersection(sessions) if one not in _reached([one], callers)}
 
     def cyclic_among(self, sessions: Collection[str]) -> set[str]:
-        """Return those that await themselves through other actors."""
         callers = self._callers()
         return {one for one in sessions if one in _reached([one], callers)}
 

@@ -5,6 +5,7 @@ from contextlib import AbstractContextManager
 from typing import Any, NamedTuple
 from unittest.mock import patch
 
+import invariants
 from handled.seeded_run import play
 from source_patches import patched
 from trilogue.actors.protocol.delivery import feeds
@@ -172,5 +173,5 @@ def planted(bug: Bug) -> AbstractContextManager[None]:
 def first_anomaly(bug: Bug, seeds: int = SEEDS, play: Callable[[int], Any] = play) -> tuple[int, str] | None:
     """Return the first seed that detects the bug and the anomaly found, or None if no seed does."""
     # The checker of outcomes must find the bug without help from the dispatcher's own validation.
-    with planted(bug), patch.object(Dispatcher, "validate", lambda _: None):
+    with planted(bug), patch.object(invariants, "validate_dispatcher", lambda _: None):
         return next(((seed, found[0]) for seed in (bug.seed, *range(seeds)) if (found := play(seed)[0])), None)

@@ -11,6 +11,7 @@ from contextvars import Context
 from random import Random
 from typing import Any
 
+import invariants
 from indexed_log import Log
 from trilogue.actors.protocol.delivery.feed_filters import pack_patterns
 from trilogue.actors.protocol.delivery.feeds import FeedOwnership, FeedResponse, Feeds, WorkerSlot, in_feed
@@ -256,7 +257,7 @@ class Shell:
         name = worker.seat.worker
         self._patterns = pack_patterns(group.name, group.patterns)
         self.dispatcher = Dispatcher(self._names, group.patterns, group.handler_of, self.limits, name, name.encode())
-        self.dispatcher.set_careful(worker.is_careful)
+        self.dispatcher.is_careful = worker.is_careful
         self.resources: dict[Any, Any] = {}
         self.step_work = self.called = self
         self.calls: dict[rules.HandledSession, HandlerCall] = {}
@@ -268,7 +269,7 @@ class Shell:
         dispatcher.now_us = self.now_us()
         event(*arguments, **options)
         dispatcher.progress.tick()
-        dispatcher.validate()
+        invariants.validate_dispatcher(dispatcher)
         for effect in dispatcher.effects:
             self._world.covered[type(effect).__name__] += 1
             if isinstance(effect, rules.CallHandlerEffect):
@@ -342,7 +343,7 @@ class Shell:
             case rules.CallHandlerEffect():
                 # A real worker detaches a call as it takes the effect, so a cancellation cannot end the call before that.
                 if self.calls.get(effect.handled) is call:
-                    self.happen(dispatcher.call_detached, effect)
+                    self.happen(dispatcher.scheduler.detach, effect)
                 if effect.claiming is rules.Claiming.FIRST:
                     await call.claim()
                 self._end(call, None if call.is_over else await call.run())

@@ -4,6 +4,7 @@ import inspect
 from collections.abc import Callable
 from typing import Any
 
+from invariants import validate_dispatcher, validate_running
 from trilogue.client.commit_io.partition_io import PartitionAccess
 from trilogue.durable.workers.rules.dispatcher import Dispatcher
 from trilogue.durable.workers.rules.effects import HandledSession
@@ -13,7 +14,7 @@ from trilogue.durable.workers.worker import HandlerWorker, _PartitionWorker
 INPUTS = [
     name
     for name, method in inspect.getmembers(Dispatcher, inspect.isfunction)
-    if not name.startswith("_") and name != "validate" and method.__annotations__["return"] == "None"
+    if not name.startswith("_") and method.__annotations__["return"] == "None"
 ]
 
 
@@ -23,7 +24,7 @@ def _validated(name: str) -> Callable[..., None]:
         getattr(Dispatcher, name)(self, *arguments, **options)  # A planted bug may have replaced the method.
         self.open_inputs -= 1
         if not self.open_inputs:  # An input may call another one before it has restored the invariants.
-            self.validate()
+            validate_dispatcher(self)
 
     return give_input
 
@@ -36,10 +37,11 @@ class _ValidatedPartition(_PartitionWorker):
     def __init__(self, worker: HandlerWorker, access: PartitionAccess) -> None:
         super().__init__(worker, access)
         failed_calls, advance = self._dispatcher.failed_calls, self._dispatcher.failed_calls._advance
-        failed_calls._advance = lambda handled: (advance(handled), self._dispatcher.validate())  # Each of its inputs ends so.
+        # Each of its inputs ends so.
+        failed_calls._advance = lambda handled: (advance(handled), validate_dispatcher(self._dispatcher))
 
     def still_running(self, handled: HandledSession) -> None:
-        self._calls.validate()
+        validate_running(self._calls)
         super().still_running(handled)
 
 

@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from invariants import validate_dispatcher
 from trilogue.actors.protocol.delivery.shares import ALL_SHARES
 from trilogue.actors.protocol.format.records import RUN, Run
 from trilogue.actors.protocol.format.refusals import Code
@@ -66,7 +67,7 @@ class Driver:
         """Return the phase after an input. Only that input's effects are kept."""
         self.core.effects.clear()
         give_input(*arguments)
-        self.core.validate()
+        validate_dispatcher(self.core)
         return self.handled.phase
 
     def load(self, commit: HandlerCommit = FIRST) -> Phase:
@@ -229,4 +230,4 @@ def test_each_phase_can_be_reached_from_every_other() -> None:
 def test_validation_names_the_broken_rule(one: Driver, field: str, value: object, rule: str) -> None:
     setattr(one.handled, field, value)
     with pytest.raises(InvariantBroken, match=rule):
-        one.core.validate()
+        validate_dispatcher(one.core)

@@ -225,10 +225,8 @@ class App:
         if isinstance(after, Ack) and after.session != session:
             raise InvalidRange(f"after= is an ack of session {after.session!r}: give an ack of {session!r}")
         seq = after.seq if isinstance(after, Ack) else check_count("after", after, 0, SEQ_MAX)
-        return _call_with(
-            client,
-            partial(operator_commands.state, group=self.group, session=session, after=seq, timeout_s=plain_number(timeout_s)),
-        )
+        read = partial(operator_commands.state, group=self.group, session=session, after=seq, timeout_s=plain_number(timeout_s))
+        return _call_with(client, read)
 
     @overload
     def ids(self, client: Client, of: type | str) -> Coroutine[Any, Any, list[str]]: ...
@@ -301,9 +299,8 @@ class App:
             until: Only calls that have failed before this time, which may be an age too.
         """
         since, until = plain_number(since), plain_number(until)
-        query = CallQuery(
-            classes_of(self.group, of), status, waits_for, method=method, error_type=error_type, since=since, until=until
-        )
+        classes = classes_of(self.group, of)
+        query = CallQuery(classes, status, waits_for, method=method, error_type=error_type, since=since, until=until)
         return _call_with(client, partial(selected_calls, query=query))
 
     @overload

@@ -257,9 +257,8 @@ def _ask_head() -> tuple[str, list[dict[str, Any] | None]]:
         words = (word for parent in psutil.Process().parents() for word in parent.cmdline())
         logs = next(word.removeprefix("--log_dir=") for word in words if word.startswith("--log_dir="))
         of_this_ray = (one for one in psutil.process_iter(["cmdline"]) if f"--logs-dir={logs}" in (one.info["cmdline"] or ()))
-        return logs, [
-            config_of(one) for one in of_this_ray if any(word.endswith("/monitor.py") for word in one.info["cmdline"])
-        ]
+        monitors = [one for one in of_this_ray if any(word.endswith("/monitor.py") for word in one.info["cmdline"])]
+        return logs, [*map(config_of, monitors)]
 
     task: Any = ray.remote(num_cpus=0, max_retries=0, resources={HEAD_RESOURCE: 0.001})(look)
     result = task.remote()

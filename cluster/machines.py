@@ -373,9 +373,8 @@ def placing_restored_store(
         return
     data = str(settings.data)
     has_store = on_all(nodes, restoring.check_directories, data, record)
-    holder = sorted(
-        (node for node in nodes if has_store.get(node.host)), key=lambda node: node.host != machine_name(this_host())
-    )
+    holder = [node for node in nodes if has_store.get(node.host)]
+    holder.sort(key=lambda node: node.host != machine_name(this_host()))
     if not holder:
         raise LaunchError(f"{data} is from a backup, but no machine that responds has its {FOLDER}: restore the backup again")
     if not (settings.data / FOLDER).exists():  # The restored store is on another machine.

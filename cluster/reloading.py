@@ -90,11 +90,8 @@ def advice_on(group: Group, redefined: dict[Any, Any], *, is_on_ray: bool) -> st
     """Say which code the group's workers run, and how to make them run the new code."""
     names = ", ".join(sorted({one.__qualname__ for one in redefined}))
     text = f"the workers still use the old definition of {names}"
-    if (
-        not is_on_ray
-        and "IPython.extensions.autoreload" in sys.modules
-        and any(one.__module__ != "__main__" for one in redefined)
-    ):
+    has_autoreload = not is_on_ray and "IPython.extensions.autoreload" in sys.modules
+    if has_autoreload and any(one.__module__ != "__main__" for one in redefined):
         text += ", in which %autoreload replaces only the bodies of functions"
     if any(one in _definitions_in(group) for one in redefined):
         return f"{text}: call app.start() to run the new code"

@@ -121,8 +121,6 @@ class BackupStatus(TypedDict):
 
 
 class SupervisorStatus(ServerStatus):
-    """The status of a Supervisor."""
-
     role: Literal["supervisor"]
     name: str
     version: int  # the newest wire version that the actor speaks
@@ -163,8 +161,6 @@ type AnyActorStatus = ActorStatus | SupervisorStatus
 
 
 class PartitionSummary(TypedDict):
-    """One partition of the system."""
-
     partition: int
     state: str
     actor: str | None  # None if the writer does not respond
@@ -183,16 +179,12 @@ class PartitionSummary(TypedDict):
 
 
 class IndexSummary(TypedDict):
-    """A store's index."""
-
     percent: int  # how much of the committed log is indexed
     bytes: int
     trouble: str
 
 
 class StoreSummary(TypedDict):
-    """One store of the system."""
-
     name: str
     state: str
     address: str

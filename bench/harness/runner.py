@@ -141,7 +141,6 @@ class Bench:
         return next_reports(workers, self.progress, self.options.timeout_s)
 
     def call[Value](self, work: Callable[..., Coroutine[Any, Any, Value]], *arguments: object) -> Value:
-        """Return the result of ``work(parent, *arguments)``, which runs in a subprocess."""
         with driver.BenchSubprocess(work, *arguments) as worker:
             result: Value = next_reports([worker], self.progress)[0]
             return result

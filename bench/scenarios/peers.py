@@ -80,8 +80,6 @@ def peers(
 
 
 class _Configured:
-    """One system in one configuration."""
-
     def __init__(self, peer: Peer, configuration: str, warm_up_s: float) -> None:
         self.name = f"{peer.name}, {configuration}"
         self.peer = peer

@@ -206,13 +206,11 @@ class Assignment:
     # ------------------------------------------------------------------ status
 
     def serving(self) -> list[PartitionServingStatus]:
-        """Return the status of each partition, in the order of the logs."""
-        return [
-            PartitionServingStatus(
-                one.owner, one.epoch, self._state_of(one), one.served_ms if one.owner else one.orphan_ms, one.failovers
-            )
-            for one in self._partitions.values()
-        ]
+        statuses = []
+        for one in self._partitions.values():
+            since_ms = one.served_ms if one.owner else one.orphan_ms
+            statuses.append(PartitionServingStatus(one.owner, one.epoch, self._state_of(one), since_ms, one.failovers))
+        return statuses
 
     def owner_of(self, log: int) -> str:
         """Return the SessionActor that owns the log, or "" if there is none."""

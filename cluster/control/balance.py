@@ -150,7 +150,6 @@ class _Placement:
             yield from moves
 
     def allows(self, move: Move) -> bool:
-        """Return whether the move lowers the cost, and fits."""
         return self.cost_change(move) < _NO_CHANGE and self._fits(move)
 
     def _fits(self, move: Move) -> bool:

@@ -294,11 +294,8 @@ def of_actors(actors: Mapping[str, AnyActorStatus]) -> Iterator[Finding]:
         advice = "anyone who can reach Ray can read trilogue's token: start Ray with RAY_AUTH_MODE=token"
         yield _check(kinds.RAY_WITHOUT_TOKEN, "", "it runs without a token", advice)
     wanted = leader["record"]["places"]["ports"] if leader is not None else {}
-    moved = [
-        f"{name} has {port}, not {wanted[name]}"
-        for name, (_, port) in addresses.items()
-        if wanted.get(name) not in (None, 0, port)
-    ]
+    others = {name: port for name, (_, port) in addresses.items() if wanted.get(name) not in (None, 0, port)}
+    moved = [f"{name} has {port}, not {wanted[name]}" for name, port in others.items()]
     advice = "another program took that port: free it, or open the new port in your firewall"
     yield _check(kinds.PORT_TAKEN, "", ", ".join(moved) or "each actor has its assigned port", advice if moved else "")
     tls = min(one["tls"] for one in actors.values())

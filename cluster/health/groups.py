@@ -121,10 +121,8 @@ def _waiting(group: GroupStatus | None) -> int | None:
 
 def stuck_sessions(group: GroupStatus) -> Iterator[StuckSessions]:
     """Summarize each kind of stuck session that the group has, the most severe first. Paused sessions are not stuck."""
-    parked, retrying, hung_retries = (
-        [one for one in group["parked"] if one["status"] == status]
-        for status in (CallStatus.PARKED, CallStatus.RETRYING, CallStatus.HUNG)
-    )
+    statuses = CallStatus.PARKED, CallStatus.RETRYING, CallStatus.HUNG
+    parked, retrying, hung_retries = ([one for one in group["parked"] if one["status"] == status] for status in statuses)
     undecided, retried = [one for one in parked if "needs_choice" in one], {one["session"] for one in hung_retries}
     by_kind: list[tuple[StuckKind, Sequence[HungSession | ParkedSession | FailingSession]]] = [
         ("blocking", [one for one in group["hung"] if one.get("blocks_worker")]),

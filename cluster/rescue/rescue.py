@@ -276,14 +276,9 @@ def _layout(status: SystemStatus) -> RescueSettings:
     if supervisor is None or not supervisor["is_current"]:
         raise Unavailable("only a Supervisor knows which stores there are, and no up-to-date one responds: try again shortly")
     stores, partitions = tuple(supervisor["stores"]), len(supervisor["partitions"])
-    return RescueSettings(
-        stores,
-        partitions,
-        supervisor["copies"],
-        supervisor["min_copies"],
-        (*supervisor["record"].get("divisions", ()),),
-        supervisor["record"].get("is_adding_copies", False),
-    )
+    record = supervisor["record"]
+    divisions, is_adding_copies = (*record.get("divisions", ()),), record.get("is_adding_copies", False)
+    return RescueSettings(stores, partitions, supervisor["copies"], supervisor["min_copies"], divisions, is_adding_copies)
 
 
 class Rescue:
@@ -474,9 +469,8 @@ class Rescue:
             seen = max(self._epochs.get(partition, 0), *(view.epoch for view in views.values()))
             epoch = seen + EPOCH_STEP
             try:
-                responses = await self._request_survivors(
-                    wire.Fence(partition, epoch, writer, self._addresses.get(partition, ""))
-                )
+                fence = wire.Fence(partition, epoch, writer, self._addresses.get(partition, ""))
+                responses = await self._request_survivors(fence)
             except Refused as refusal:
                 if refusal.code != Code.DEPOSED:
                     raise Unavailable(f"partition {partition} cannot be fenced: {refusal.text}") from None

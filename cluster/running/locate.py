@@ -76,11 +76,8 @@ class LocatedSystem(NamedTuple):
                 "nothing answers in time, but the system's ports are open: it is overloaded or frozen, so try again"
             )
         if self.run is not None:
-            what = (
-                "the system is down"
-                if self.run.ray.temp_dir or not self.run.ray.address
-                else "the system is down, or this machine is cut off"
-            )
+            has_own_ray = self.run.ray.temp_dir or not self.run.ray.address
+            what = "the system is down" if has_own_ray else "the system is down, or this machine is cut off"
             how = f"with `{restart_command(self.run.facts)}`"
             if not self.run.ray.address and self.run.started_by == "launch":
                 how += ", or run `trilogue dev` or its program again"

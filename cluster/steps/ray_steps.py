@@ -364,10 +364,8 @@ def _waiting_twin(task: Any) -> Any:
 
     # Ray checks each submission against it. This runs in tasks too, which may lack trilogue, and so `signature_of`.
     signature = inspect.signature(function, annotation_format=Format.STRING)  # noqa: TID251
-    parameters = [
-        *signature.parameters.values(),
-        inspect.Parameter(_GRACE_KEYWORD, inspect.Parameter.KEYWORD_ONLY, default=None),
-    ]
+    grace = inspect.Parameter(_GRACE_KEYWORD, inspect.Parameter.KEYWORD_ONLY, default=None)
+    parameters = [*signature.parameters.values(), grace]
     vars(run_and_wait)["__signature__"] = signature.replace(parameters=sorted(parameters, key=lambda one: one.kind))
     if function.__module__ == "__main__":  # Ray names such a task after the file of its code.
         run_and_wait.__module__ = inspect.getmodulename(inspect.getfile(function)) or "__main__"

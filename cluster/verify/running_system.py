@@ -69,11 +69,7 @@ async def verify(system: LocatedSystem, bars: Bars) -> dict[str, Any]:
                 continue
             for partition in held:
                 holders.setdefault(partition, []).append(store)
-            if beyond := [
-                partition
-                for partition in held
-                if generation_of(partition) == layout.generation and partition not in layout.logs
-            ]:
+            if beyond := [log for log in held if generation_of(log) == layout.generation and log not in layout.logs]:
                 findings.add("misplaced", store, f"it holds frames of partitions {beyond}, which do not exist")
         for number, partition in enumerate(layout.logs):
             before = findings

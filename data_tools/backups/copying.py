@@ -99,9 +99,8 @@ class _CutReader:
     async def _with_holds(self, record: ClusterRecord, status: SystemStatus, writers: Mapping[int, Connection]) -> Cut:
         lease_ms = self._lease_ms
         proposed = await _of_each(writers, lambda log: writers[log].request(wire.Hold(log, lease_ms)))
-        reports = await _of_each(
-            writers, lambda log: writers[log].request(wire.EndHold(), timeout_ms=DEFAULT_LIMITS.request_timeout_ms)
-        )
+        timeout_ms = DEFAULT_LIMITS.request_timeout_ms
+        reports = await _of_each(writers, lambda log: writers[log].request(wire.EndHold(), timeout_ms=timeout_ms))
         ends = {log: HoldEnd(*end) for log, (end, _) in reports.items()}
         if overrun := overrun_logs(proposed, ends):
             self._lease_ms = min(2 * lease_ms, HOLD_MS_MAX)
@@ -304,10 +303,9 @@ def merges(logs: Mapping[int, Sequence[Piece]]) -> list[Merge]:
 
     A merge at least doubles the largest of its pieces, so each byte is rewritten only a few times.
     """
-    total = sum(piece.size for pieces in logs.values() for piece in pieces)
-    possible = [
-        merge for log, pieces in logs.items() for merge in _possible(log, [one.size for one in pieces], piece_bytes(total))
-    ]
+    sizes = {log: [piece.size for piece in pieces] for log, pieces in logs.items()}
+    total = sum(map(sum, sizes.values()))
+    possible = [merge for log in logs for merge in _possible(log, sizes[log], piece_bytes(total))]
     left = max(total // MERGE_SHARE, MERGE_BYTES_MIN)
     chosen: list[Merge] = []
     for merge in sorted(possible, key=lambda merge: merge.size / (len(merge.positions) - 1)):

@@ -60,11 +60,8 @@ def as_earlier(path: str, manifest: BackupManifest, shared: Collection[str], hel
 
 def period_ends(snapshots: Sequence[KeptSnapshot], keep_s: int, newest_ms: int) -> dict[str, int]:
     """Return when each snapshot's period ends, in Unix ms, by its manifest. A snapshot of `newest_ms` follows them."""
-    times = [*(snapshot.made_ms for snapshot in snapshots), newest_ms]
-    return {
-        snapshot.manifest: next_ms + 1000 * keep_s if keep_s else 0
-        for snapshot, next_ms in zip(snapshots, times[1:], strict=True)
-    }
+    _, *next_ms = *(snapshot.made_ms for snapshot in snapshots), newest_ms
+    return {one.manifest: ms + 1000 * keep_s if keep_s else 0 for one, ms in zip(snapshots, next_ms, strict=True)}
 
 
 def unexpired(snapshots: Sequence[KeptSnapshot], keep_s: int, newest_ms: int, now_ms: int) -> list[KeptSnapshot]:

@@ -70,12 +70,10 @@ class LogCopy(NamedTuple):
 
 
 class KeptSnapshot(NamedTuple):
-    """An earlier snapshot that the place keeps (``history``). `pieces` are those that no later snapshot has. Times are Unix
-    times.
-    """
+    """An earlier snapshot that the place keeps (``destination``). `pieces` are those that no later snapshot has."""
 
     manifest: str
-    made_ms: int
+    made_ms: int  # Both are Unix times.
     held_until_ms: int
     pieces: tuple[str, ...]
 

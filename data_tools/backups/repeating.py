@@ -276,9 +276,8 @@ class Repetition:
             session.grants.take(item)
         if item[KIND] in RUNS:
             session.head, erasures = seqs_of(item)[-1], self._erasures.get(name, {})
-            session.others.update(
-                seq for seq in among(seqs_of(item), erasures) if not erasures[seq] & {None, item[record_format.STORED_AT_US]}
-            )
+            same_times = {None, item[record_format.STORED_AT_US]}
+            session.others.update(seq for seq in among(seqs_of(item), erasures) if not erasures[seq] & same_times)
         elif item[KIND] in (record_format.REVISED, record_format.CLEARED):
             session.properties = properties_of(item)
         elif item[KIND] == EDIT and (edit := Edit._make(item)).body is None:

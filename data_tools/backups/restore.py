@@ -211,10 +211,8 @@ def restore_backup(
     token: RotatedToken | None = None
     with target.lock():
         finish_move(data)
-        is_restored = _is_restored(
-            target, manifest.files[RECORD].encode() if manifest is not None else read_file(place, RECORD)
-        )
-        if not is_restored:
+        stored_record = manifest.files[RECORD].encode() if manifest is not None else read_file(place, RECORD)
+        if not (is_restored := _is_restored(target, stored_record)):
             _check_empty(target)
         if manifest is not None:
             reader = LaterSnapshots(manifest, bars)

@@ -41,7 +41,6 @@ class FileWriter:
         self._stack = contextlib.ExitStack()
         self._parquet: Any = None
         self.ranges = Ranges()
-        self._first_session = self._last_session = ""
         self._writing: asyncio.Task[None] | None = None
         self.rows = self.body_bytes = 0
         self._begin_row_group()
@@ -51,8 +50,6 @@ class FileWriter:
         self._part_rows = self._part_bytes = 0
 
     def take(self, batches: list[ReaderBatch]) -> None:
-        self._first_session = self._first_session or batches[0].session
-        self._last_session = batches[-1].session
         self.ranges.take(batches)
         self._part.append(table := MessagePage(batches).table().cast(SCHEMA))
         self._part_rows += table.num_rows
@@ -101,17 +98,10 @@ class FileWriter:
     def _close(self) -> DataFile:
         self._parquet.close()
         self._stack.close()
-        write_ranges(self._target, self._ranges_path, self.ranges.table)
-        return DataFile(
-            self._path,
-            self._ranges_path,
-            self._partition,
-            self.rows,
-            self.body_bytes,
-            self.ranges.sessions,
-            self._first_session,
-            self._last_session,
-        )
+        write_ranges(self._target, self._ranges_path, ranges := self.ranges.table)
+        counts = self.rows, self.body_bytes, self.ranges.sessions
+        first, last = ranges["session"][0].as_py(), ranges["session"][-1].as_py()
+        return DataFile(self._path, self._ranges_path, self._partition, *counts, first, last)
 
     async def discard(self, error: BaseException) -> None:
         with contextlib.suppress(Exception):

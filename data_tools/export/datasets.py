@@ -143,13 +143,8 @@ async def _plan_in(
     cursor = cursor_text(tables.cluster, [one.position for one in saved], [one.mark for one in saved])
     if start is None:
         listed, hosts = await plan(client, found, sessions, layout)
-        return (
-            await asyncio.gather(
-                *(_cut_back(client, logs[one.partition], one, saved[one.partition].position) for one in listed)
-            ),
-            hosts,
-            cursor,
-        )
+        cutting = (_cut_back(client, logs[one.partition], one, saved[one.partition].position) for one in listed)
+        return await asyncio.gather(*cutting), hosts, cursor
     parts: list[AnyPart] = []
     for p, (span, _, _) in spans.items():
         if span.start.frame < span.last:
@@ -190,16 +185,13 @@ def _by_partition(sessions: SelectedSessions | None, partitions: int) -> dict[in
 async def _cut_back(client: Client, log: int, part: Part, end: LogPosition) -> Part:
     """Remove the messages after the position `end` from a read task's seq ranges."""
     source = source_of(client, log)
-    heads = await _internal_heads(client, log, (name for name, _, _ in rows_of(part.ranges)), end.frame)
-    later = {name: head + 1 for name, head in heads.items()}
+    ends = await _internal_heads(client, log, (name for name, _, _ in rows_of(part.ranges)), end.frame)
     async for page in source.stored(await source.span(end)):
         for _, session, seq, _ in page.outline():
-            later.setdefault(session, seq)
-    if not later:
+            ends.setdefault(session, seq - 1)
+    if not ends:
         return part
-    ranges = (
-        SessionBounds(name, first, min(last, later.get(name, last + 1) - 1)) for name, first, last in rows_of(part.ranges)
-    )
+    ranges = (SessionBounds(name, first, min(last, ends.get(name, last))) for name, first, last in rows_of(part.ranges))
     return part._replace(ranges=ranges_table([one for one in ranges if one.first_seq <= one.last_seq]))
 
 

@@ -82,10 +82,8 @@ def migrate(target: ExportTarget, progress: Progress) -> None:
     ):
         from trilogue.actors.migrations import export as earlier
 
-        earlier.migrate(
-            earlier.Migration(target, MANIFEST, _MIGRATED_FORMAT, FILE_SCHEMA, file_rows, parquet_writer, progress),
-            fields_and_format,
-        )
+        migration = earlier.Migration(target, MANIFEST, _MIGRATED_FORMAT, FILE_SCHEMA, file_rows, parquet_writer, progress)
+        earlier.migrate(migration, fields_and_format)
 
 
 def _stored_manifest(target: ExportTarget) -> _StoredManifest | None:

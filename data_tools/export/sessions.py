@@ -90,9 +90,8 @@ async def write_sessions_of(
         if {*before} == {*now}:
             return WrittenSessions(manifest.session_files, manifest.survey.left_behind.get("content_types", 0), not names)
         return await _write(parts, target, manifest, _earlier(target, manifest, lambda name: name not in names), each(now))
-    return await _write(
-        parts, target, manifest, *(_described(parts, parts.tables.stores_of(log), covers) for log in layout.logs)
-    )
+    described = (_described(parts, parts.tables.stores_of(log), covers) for log in layout.logs)
+    return await _write(parts, target, manifest, *described)
 
 
 async def _write(

@@ -13,6 +13,7 @@ import asyncio
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import aclosing
+from dataclasses import dataclass, field
 from functools import partial
 from itertools import count, groupby
 from operator import itemgetter
@@ -84,9 +85,8 @@ async def last_numbers(access: PartitionAccess, wanted: Collection[Numbered]) ->
         stores = access.parts.tables.stores_of(log)
         done = 0
         while some := left[done : done + access.limits.records_sessions_max]:
-            answers = await stores.ask(
-                read, wire.States([wire.SessionStateQuery(session, [sender_id], []) for session, sender_id in some])
-            )
+            queries = [wire.SessionStateQuery(session, [sender_id], []) for session, sender_id in some]
+            answers = await stores.ask(read, wire.States(queries))
             found |= {one: numbers.get(one[1], 0) for one, numbers in zip(some, answers, strict=False)}
             done += len(answers)
     return found
@@ -125,21 +125,13 @@ async def without_stored_sends(
     return commit._replace(sends=sends, parked=parked, headers=headers, call_seqs=call_seqs)
 
 
+@dataclass(eq=False)
 class StateRecordReader:
-    """`internal` has the partition's internal sessions that have messages, and `values` those of values by `values_of`."""
-
-    def __init__(
-        self,
-        access: PartitionAccess,
-        names: GroupSessionNames,
-        internal: Mapping[str, SessionBounds],
-        values: Mapping[str, list[SessionBounds]],
-    ) -> None:
-        self._access = access
-        self._names = names
-        self._internal = internal
-        self._values = values
-        self._large_turns = asyncio.Semaphore(LARGE_READS_AT_ONCE)
+    _access: PartitionAccess
+    _names: GroupSessionNames
+    _internal: Mapping[str, SessionBounds]  # The partition's internal sessions that have messages.
+    _values: Mapping[str, list[SessionBounds]]  # Those of large values, by `values_of`.
+    _large_turns: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(LARGE_READS_AT_ONCE))
 
     async def listed_failures(self) -> dict[str, list[tuple[str, bytes]]]:
         """Return the entries of the group's lists of failures, by their actors."""
@@ -387,9 +379,8 @@ class StateExport:
         known = self._groups.get(group, ExportedGroup())
         patterns = (*dict.fromkeys([*known.patterns, *checkpoint.patterns]),)
         has_workers = bool((await retry_until(self._deadline(), access.workers)).get(group))
-        self._groups[group] = ExportedGroup(
-            patterns, known.skips_older or checkpoint.begin > 0, known.was_running or has_workers
-        )
+        skips_older = known.skips_older or checkpoint.begin > 0
+        self._groups[group] = ExportedGroup(patterns, skips_older, known.was_running or has_workers)
         handled = [one for one in sessions if (group, one.session) in self._read or _is_handled(one.session, checkpoint)]
         for page in pages_of(handled):
             entries = await retry_until(self._deadline(), partial(self._entries, access, names, checkpoint, page, has_workers))
@@ -462,9 +453,8 @@ async def _without_commits(
     found = {}
     for (session, first_seq, _), upto, (number, body) in zip(page, skipped, newest, strict=True):
         version = number - bool(body)
-        found[session] = _ReadState(
-            StateEntry(names.group, session, version, max(upto, first_seq - 1)), version, {}, False, False, ()
-        )
+        entry = StateEntry(names.group, session, version, max(upto, first_seq - 1))
+        found[session] = _ReadState(entry, version, {}, False, False, ())
     return found
 
 

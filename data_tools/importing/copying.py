@@ -301,9 +301,8 @@ class Copier(TemporaryDatabase):
         is_whole = old_exports.is_whole(self._manifest)
         messages_max, bytes_max = links.limits.run_messages_max, min(REQUEST_BYTES, links.limits.submit_bytes_max)
         following = None  # What the row that continues the last copy has.
-        for stored_at_us, session, seq, sender_id, n, sent_at_us, body, headers, digest, key in self._database.execute(
-            query, (partition,)
-        ):
+        rows = self._database.execute(query, (partition,))
+        for stored_at_us, session, seq, sender_id, n, sent_at_us, body, headers, digest, key in rows:
             if digest is not None:
                 copies.append(Copy(session, seq, stored_at_us, [], [key], digest))
                 size_bytes, following = size_bytes + copies[-1].size_bytes, None
@@ -317,9 +316,8 @@ class Copier(TemporaryDatabase):
                 copy = copies[-1]
                 if key is not None or copy.keys:
                     copy.keys.extend([None] * (len(copy.messages) - len(copy.keys)) + [key])
-                copy.messages.append(
-                    PlacedMessage(placed_id or _imported_id(sender_id, body, headers), sent_at_us, body, headers)
-                )
+                message = PlacedMessage(placed_id or _imported_id(sender_id, body, headers), sent_at_us, body, headers)
+                copy.messages.append(message)
                 size_bytes += placed_bytes(body, headers)
                 following = session, stored_at_us, producer_id, seq + 1, n + 1 if producer_id else 0
             if size_bytes >= bytes_max:

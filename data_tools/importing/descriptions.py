@@ -60,7 +60,6 @@ class Descriptions(TemporaryDatabase):
         return _session(found) if found else None
 
     def sessions(self) -> Iterator[ExportedSession]:
-        """Yield all descriptions, in name order."""
         return map(_session, self._database.execute("SELECT * FROM sessions ORDER BY name"))
 
     def edits(self, session: str) -> Iterator[ExportedEdit]:

@@ -467,14 +467,8 @@ class Loader:
 
 def _placed(messages: list[StagedMessage]) -> list[PlacedMessage]:
     now_us = time_ns() // 1000
-    return placements.placed_messages(
-        [
-            (
-                sender_id_of(sender or IMPORT_SENDER, SHARED_ID if is_written else outbox_id or IMPORTED_ID),
-                now_us if dated_us is None else dated_us,
-                body,
-                headers,
-            )
-            for _, _, sender, is_written, _, body, headers, _, _, outbox_id, dated_us, _ in messages
-        ]
-    )
+    placed = []
+    for _, _, sender, is_written, _, body, headers, _, _, outbox_id, dated_us, _ in messages:
+        sender_id = sender_id_of(sender or IMPORT_SENDER, SHARED_ID if is_written else outbox_id or IMPORTED_ID)
+        placed.append((sender_id, now_us if dated_us is None else dated_us, body, headers))
+    return placements.placed_messages(placed)

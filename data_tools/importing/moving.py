@@ -12,6 +12,7 @@ import math
 from collections import Counter
 from collections.abc import Callable
 from contextlib import closing
+from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final
 
@@ -80,6 +81,7 @@ class GrantImport:
 _OUTDATED_ROW: Final = "these sessions were edited during the export, which lacks the new bodies"
 
 
+@dataclass(eq=False)
 class Reviser:
     """Repeats the described deletions, trims, edits and properties. `edited` counts changed messages that were present.
 
@@ -88,16 +90,13 @@ class Reviser:
     next round.
     """
 
-    def __init__(
-        self, requests: Requests, copier: Copier, descriptions: Descriptions, findings: InputFindings, *, is_last: bool
-    ) -> None:
-        self._requests = requests
-        self._copier = copier
-        self._descriptions = descriptions
-        self._findings = findings
-        self._is_last = is_last
-        self.edited = 0
-        self.has_waiting_edits = False
+    _requests: Requests
+    _copier: Copier
+    _descriptions: Descriptions
+    _findings: InputFindings
+    _is_last: bool
+    edited: int = 0
+    has_waiting_edits: bool = False
 
     async def delete(self, described: ExportedSession) -> None:
         """Repeat the session's deletion before the rows, which belong to its next life, unless those bring its calls' keys."""
@@ -110,9 +109,8 @@ class Reviser:
         name, properties = described.name, described.properties
         creators = [creator_id(described.creator, properties.life)] if described.creator else []
         here = await self._requests.look(name)
-        if described.first_seq > 1 and await self._requests.first_seq(name) < (
-            before := min(described.first_seq, here.head + 1)
-        ):
+        before = min(described.first_seq, here.head + 1)
+        if described.first_seq > 1 and await self._requests.first_seq(name) < before:
             await self._requests.trim(name, before)
         upto = described.first_seq - 1 if self._is_last else 0
         here = await self._place(name, here, upto, Origin(properties._replace(closed=False), creators))
@@ -239,7 +237,7 @@ class MoveRound:
                 findings.warn(WITHOUT_STATES, session=session)
         meter.warn(findings.new_warnings())
 
-        reviser = Reviser(Requests(client), copier, descriptions, findings, is_last=self.is_last)
+        reviser = Reviser(Requests(client), copier, descriptions, findings, self.is_last)
         if not dry_run and not has_messages:
             await self._close(found)
             meter.begin("storing", *share(lambda: copier.stored, copier.missing, "message"))
@@ -363,7 +361,6 @@ class MoveRound:
         await states.hold(meter.tick)
         await states.place(meter.tick)
         await grants.give(meter.tick)
-        if settings := {
-            name: value for name, value in zip(("keep_rules", "keep_s", "keep_bytes"), retention, strict=True) if value
-        }:
+        named = zip(("keep_rules", "keep_s", "keep_bytes"), retention, strict=True)
+        if settings := {name: value for name, value in named if value}:
             await request_supervisor(system_of(self._client), wire.Change(settings))

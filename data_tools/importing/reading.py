@@ -100,9 +100,8 @@ class Reading:
     ) -> RecordBlock:
         """Return the block of these columns, with those that its folders give. Raises `Unreadable`."""
         if self.partition.keys().isdisjoint(columns):
-            return RecordBlock(
-                numbers, columns | {name: [one] * len(numbers) for name, one in self.partition.items()}, problems
-            )
+            constants = {name: [one] * len(numbers) for name, one in self.partition.items()}
+            return RecordBlock(numbers, columns | constants, problems)
         return RecordBlock(numbers, [*map(self.completed, records_of(columns))], problems)
 
     def wanted(self, header: tuple[str, ...]) -> list[str]:

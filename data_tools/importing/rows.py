@@ -7,6 +7,7 @@ import re
 from collections import defaultdict
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import dataclass
 from decimal import Decimal
 from fnmatch import fnmatchcase
 from functools import partial
@@ -47,16 +48,14 @@ _DISTINCT: Final = {str, int, type(None)}
 """Equal values of these types mean the same, unlike 1, 1.0 and True."""
 
 
+@dataclass(eq=False)
 class FieldColumns:
-    """Records that have the same fields. `positions` are theirs in the block, and `errors` gets each one's first error."""
+    """Records that have the same fields."""
 
-    def __init__(
-        self, layout: RecordLayout, positions: Sequence[int], values: Mapping[str, Sequence[Any]], errors: dict[int, object]
-    ) -> None:
-        self.layout = layout
-        self.positions = positions
-        self.values = values
-        self._errors = errors
+    layout: RecordLayout
+    positions: Sequence[int]  # in the block
+    values: Mapping[str, Sequence[Any]]
+    _errors: dict[int, object]  # It gets each record's first error.
 
     def __getitem__(self, field: str) -> Sequence[Any]:
         """Return the field's values, which are null if the records lack it."""
@@ -398,9 +397,8 @@ class RowParser:
 
         def read(usual_us: int | None, order: Any, *times: Any) -> tuple[Any, ...]:
             before = self._times.at_clock_changes
-            return *self._time_and_order(
-                usual_us, order, dict(zip(TIMES, times, strict=True))
-            ), self._times.at_clock_changes > before
+            found = self._time_and_order(usual_us, order, dict(zip(TIMES, times, strict=True)))
+            return *found, self._times.at_clock_changes > before
 
         return fields.map_to_columns(read, usual or nulls, *(fields[name] for name in (ORDER, *TIMES)), instead=(None,) * 4)
 

@@ -158,11 +158,8 @@ class Staging(TemporaryDatabase):
     def arrange(self, on_step: Callable[[], object], ordering: Ordering = Ordering()) -> None:  # noqa: B008
         """Give every row its seq, and a hash of its session up to that row. Conflicting seqs are recorded as input errors."""
         findings, sessions = self._findings, partial(self._sorter.sessions, is_reversed=ordering.is_reversed)
-        if (
-            self._sorter.has_seqs
-            and not ordering.trusts_seqs
-            and (doubt := ordering.doubt_about_seqs(sessions(), self._database))
-        ):
+        checks_seqs = self._sorter.has_seqs and not ordering.trusts_seqs
+        if checks_seqs and (doubt := ordering.doubt_about_seqs(sessions(), self._database)):
             findings.problem(*doubt)
         findings.check()
         direction = DirectionCheck(ordering, self._labels)

@@ -173,9 +173,8 @@ def _renumbered(commit: HandlerCommit, identity: int) -> HandlerCommit:
     def renumbered(sends: Sequence[Send]) -> list[Send]:
         new: list[Send] = []
         for target, former, first_n, bodies in sends:
-            numbers.update(
-                {(target, former, first_n + at): (target, identity, used[target] + 1 + at) for at in range(len(bodies))}
-            )
+            for at in range(len(bodies)):
+                numbers[target, former, first_n + at] = target, identity, used[target] + 1 + at
             new.append((target, identity, used[target] + 1, bodies))
             used[target] += len(bodies)
         return new
@@ -358,9 +357,8 @@ class StateImport:
         if not await access.write_next(name, hold + 1, pack_commit(commit)):
             raise Unavailable(f"the state of session {session!r} was changed concurrently")
         # An earlier round may have stored the large arguments of calls that are gone since.
-        if (hold > 1 or self._has_lost_messages(session)) and (
-            review := await review_for(access, session, honours_leases=False)
-        ) is not None:
+        needs_review = hold > 1 or self._has_lost_messages(session)
+        if needs_review and (review := await review_for(access, session, honours_leases=False)) is not None:
             await review.free_all(values_of(session))
 
     async def _moved(
@@ -430,9 +428,8 @@ async def _create_group(group: ExportedGroup, access: PartitionAccess, names: Gr
     [(number, body)] = await access.newest([names.checkpoints])
     if not number or body == REMOVED:
         frame = await access.committed() if group.skips_older else 0
-        first = Checkpoint(
-            frame, await log_time_us(access, names) // SPAN_US, {}, group.patterns, frame, listed_since=ALWAYS_LISTED
-        )
+        span = await log_time_us(access, names) // SPAN_US
+        first = Checkpoint(frame, span, {}, group.patterns, frame, listed_since=ALWAYS_LISTED)
         await access.write_next(names.checkpoints, number + 1, pack(first))
 
 

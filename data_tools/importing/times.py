@@ -147,9 +147,8 @@ class TimeReader:
         for unit in ["us"] if field == "sent_at_us" else [self._format] if self._format else _ALL_UNIX:
             if unit in _ALL_UNIX and _ALL_UNIX[unit].fullmatch(lines):
                 if "." in lines:
-                    times = np.array(
-                        [int(whole + part.ljust(6, "0")) for whole, _, part in (one.partition(".") for one in texts)]
-                    )
+                    split = (one.partition(".") for one in texts)
+                    times = np.array([int(whole + part.ljust(6, "0")) for whole, _, part in split])
                 else:
                     times = np.array([*map(int, texts)]) * int(UNITS_US[unit])
                 return (times, True) if times.min() >= PLAUSIBLE_FROM_US else None

@@ -65,8 +65,6 @@ class TokenPolicy(NamedTuple):
 
 
 class VerifiedToken(NamedTuple):
-    """The rights in a valid token, and the key that has verified it."""
-
     rights: MemberRights
     key: Key
 

@@ -55,8 +55,6 @@ class GrantListener(Protocol):
 
 
 class MemberGrants:
-    """The cached grants of one member."""
-
     __slots__ = ("confirmed_s", "is_due", "is_reading", "listeners", "next_read", "reads", "session", "table", "watch")
 
     def __init__(self, session: str) -> None:
@@ -127,7 +125,6 @@ class GrantCache:
             self._idle_weight += weight
 
     def is_confirmed(self, member: MemberGrants) -> bool:
-        """Return whether the member's grants count now."""
         return self._loop.time() < member.as_of_s() + LEASE_S
 
     def is_actor(self, session: str) -> bool:

@@ -71,7 +71,6 @@ class CallRoutes:
         return json_response(progress_json(progress))
 
     async def post(self, admitted: AdmittedRequest) -> HttpResponse:
-        """Stop or signal a call."""
         call, name = _change_of(admitted)
         if not admitted.rights.may("trim")(call.session):
             await admitted.access.require("write", [call.session])

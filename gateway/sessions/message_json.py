@@ -28,7 +28,6 @@ _KEY_OR_STRING: Final = re.compile(rf"{_STRING}(:?)")
 
 
 def needs_text(text: str, values: list[Any], form: BodyForm) -> bool:
-    """Return whether a body with these JSON values needs its exact text beside them."""
     if form == BodyForm.VALUE:
         return False
     first = values[0]

@@ -333,7 +333,6 @@ class StreamPage(NamedTuple):
 
     @property
     def is_end(self) -> bool:
-        """Whether the session is closed and this page reaches its end."""
         return self.state.properties.closed and self.upto >= self.state.head
 
 

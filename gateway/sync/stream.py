@@ -46,8 +46,6 @@ REQUEST_ROOMS: Final = 100
 
 
 class OpeningQueue:
-    """The queue of one gateway's opening streams."""
-
     def __init__(self) -> None:
         self._loop = asyncio.get_running_loop()
         self._waiting: deque[tuple[asyncio.Future[None], LiveReader]] = deque()

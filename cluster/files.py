@@ -236,9 +236,10 @@ class ClusterRecord(NamedTuple):
     @property
     def is_sound(self) -> bool:
         """Whether the fields are valid and consistent with each other."""
-        numbers = (self.log_id, self.partitions, self.copies, self.stores, *self[6:11], self.changes, self.memory)
-        later_numbers = self.token_changes, self.backed_up_ms, self.ray_moves, *self.setbacks
-        if not all(type(number) is int and number >= 0 for number in (*numbers, *later_numbers)):
+        counts = self.partitions, self.copies, self.stores, self.first_stores, self.min_copies, self.spare_sessions
+        versions = self.changes, self.token_changes, self.ray_moves
+        others = self.log_id, self.keep_s, self.keep_bytes, self.memory, self.backed_up_ms, *self.setbacks
+        if not all(type(number) is int and number >= 0 for number in (*counts, *versions, *others)):
             return False
         if self.stores > STORES_MAX or max(self.partitions, self.spare_sessions) > PARTITIONS_MAX:
             return False

@@ -12,7 +12,6 @@ from trilogue.actors.net.connection import Refused
 from trilogue.actors.protocol.format.refusals import Code
 from trilogue.cli import main as cli
 from trilogue.cli.commands import tokens as commands
-from trilogue.cli.operations import tokens as token_commands
 from trilogue.client import Unavailable
 from trilogue.cluster.files import ClusterRecord, fields_of
 from trilogue.cluster.running import changes
@@ -28,11 +27,11 @@ def test_a_refused_retry_is_a_success_only_if_this_command_has_added_the_token(m
         responses = [Unavailable("the connection is closed"), Refused(Code.INVALID_RANGE, "two tokens are valid already")]
         connection = mock.Mock(request=mock.AsyncMock(side_effect=responses))
         monkeypatch.setattr(changes, "connection_to", lambda *_: contextlib.nullcontext(connection))
-        monkeypatch.setattr(token_commands, "gather_running", mock.AsyncMock(return_value=before))
+        monkeypatch.setattr(commands, "gather_running", mock.AsyncMock(return_value=before))
         monkeypatch.setattr(changes, "gather", mock.AsyncMock(return_value=after))
-        asyncio.run(token_commands.rotate_token(mock.Mock(), is_new=True))
+        asyncio.run(commands.rotate_token(mock.Mock(), is_new=True))
 
-    for module in (changes, token_commands):
+    for module in (changes, commands):
         monkeypatch.setattr(module, "check_system_responds", mock.AsyncMock())
     rotate(status(0, 1), status(1, 2))
     with pytest.raises(Unavailable, match="two tokens are valid already"):
@@ -42,8 +41,8 @@ def test_a_refused_retry_is_a_success_only_if_this_command_has_added_the_token(m
 @pytest.mark.parametrize(("tokens", "says"), [(2, "only the newest token is valid"), (1, "has revoked nothing")])
 def test_retire_says_whether_it_has_revoked_a_token(monkeypatch, capsys, tokens, says):
     monkeypatch.setattr(commands, "locate", mock.Mock())
-    monkeypatch.setattr(token_commands, "gather_running", mock.AsyncMock(return_value=status(1, tokens)))
+    monkeypatch.setattr(commands, "gather_running", mock.AsyncMock(return_value=status(1, tokens)))
     for name in ("check_system_responds", "request_supervisor"):
-        monkeypatch.setattr(token_commands, name, mock.AsyncMock())
+        monkeypatch.setattr(commands, name, mock.AsyncMock())
     assert cli.run(["tokens", "retire"]) == 0
     assert says in capsys.readouterr().out

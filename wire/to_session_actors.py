@@ -28,7 +28,7 @@ type PropertiesFields = tuple[str, bool, int, int, int]
 type MutationResultFields = tuple[int, int, int, int, PropertiesFields, tuple[int, ...]]
 type PlacedMessages = Sequence[tuple[str, int, bytes | None, bytes]]
 type PlacementFields = tuple[str, str, int, int, PlacedMessages, tuple[PropertiesFields, list[str]] | None]
-type CopyFields = tuple[str, int, int, PlacedMessages, list[str | None], bytes, str, int]
+type CopyFields = tuple[str, int, int, PlacedMessages, list[str | None], bytes | None, str, int]
 
 # ---------------------------------------------------------------- writing
 

@@ -49,6 +49,7 @@ from trilogue.actors.protocol.format.records import (
     SENT_AT_US,
     SESSION,
     SKIP,
+    Alias,
     Numbered,
     Properties,
     Run,
@@ -61,7 +62,7 @@ from trilogue.actors.protocol.format.records import (
 )
 from trilogue.actors.protocol.format.watermarks import NO_WATERMARKS, Watermarks
 from trilogue.actors.protocol.globs import matcher
-from trilogue.actors.protocol.ids import STREAMS, is_streamed
+from trilogue.actors.protocol.ids import ORIGINALS_SENDER_ID, STREAMS, is_streamed
 from trilogue.actors.protocol.messages import Edit
 from trilogue.actors.protocol.name_filter import ABOVE_ALL_NAMES, just_after
 from trilogue.actors.protocol.sequencing.record_queue import RECORD_OVERHEAD_BYTES
@@ -713,12 +714,21 @@ class PartitionIndex:
                 if deleted == len(part.bodies):
                     continue
                 part = part_of(part, deleted_upto + 1, len(part.bodies) - deleted)
-            for run in edited(Run._make(part[:RUN_FIELDS]), dict.fromkeys(self.erased([*part]))):
+            lacking = [*self.erased([*part]), *self.moved_digests(session, part[FIRST_SEQ], len(part[BODIES]), read)]
+            for run in edited(Run._make(part[:RUN_FIELDS]), dict.fromkeys(lacking)):
                 found.append(TrimmedRun._make((GONE, *run[SESSION:SENT_AT_US], 1, [])) if run.kind == ERASED else run)
                 bytes_max -= sum(map(len, run.bodies))
             if bytes_max <= 0:
                 break
         return found
+
+    def moved_digests(self, session: str, first: int, count: int, read: ReadRecord) -> dict[int, bytes]:
+        """Return those of these seqs that were edited before a move, each with its original's digest, or b"" (``copies``)."""
+        if not (self.has_edits and (edits := self._in_force(session, first, count))):
+            return {}
+        marks = [one for one in self._numbers(session, ORIGINALS_SENDER_ID, min(edits), max(edits)) if one.first_n in edits]
+        records = {one.first_n: unpack_record(self.item_at(session, one, read)) for one in marks}
+        return {seq: record.digest if isinstance(record, Alias) else b"" for seq, record in records.items()}
 
     def _numbers(self, session: str, sender_id: str, first_n: int, last_n: int) -> list[RecordLocation]:
         """Return the locations of the sender's records whose `n` is from `first_n` to `last_n`."""

@@ -163,7 +163,8 @@ def valid_keys(
             else:  # A call's key is kept for longer than it holds, so it may have been used again.
                 is_valid = (seq > released_upto or stored_at_us > kept_us) and index.keys.is_newest(session, key, seq)
             if is_valid:
-                valid.append([session, key, seq, stored_at_us, digest if seq < first_seq else b""])
+                has_its_body = seq >= first_seq and not (index.has_edits and index.edit_in_force(session, seq))
+                valid.append([session, key, seq, stored_at_us, b"" if has_its_body else digest])
         if not may_continue(examined := examined + max(1, len(keys))):
             return [valid, [session, str(last_seq)]]
     return [valid, None]

@@ -41,6 +41,8 @@ class Entries(Protocol):
 
     def item_at(self, session: str, location: RecordLocation, read: ReadRecord) -> list[Any]: ...
 
+    def moved_digests(self, session: str, first: int, count: int, read: ReadRecord) -> dict[int, bytes]: ...
+
     def folded_before(self, session: str) -> int: ...
 
     def locations_from(self, session: str, seq: int, segments: list[int]) -> Iterator[RecordLocation]: ...
@@ -158,12 +160,13 @@ class SessionKeys:
         """Read the records, and yield the keys that those seqs still have."""
         for location, seqs in located:
             item = self._index.item_at(session, location, self._read)
+            moved = self._index.moved_digests(session, seqs[0], seqs[-1] + 1 - seqs[0], self._read)
             if item[KIND] == GONE:
                 run = TrimmedRun._make(item)
                 kept = {run.first_seq + k: (key, digest) for k, key, digest in run.keyed}
                 for seq in filter(kept.__contains__, seqs):
-                    yield kept[seq][0], KnownKey(seq, run.stored_at_us, kept[seq][1])
+                    yield kept[seq][0], KnownKey(seq, run.stored_at_us, moved.get(seq) or kept[seq][1])
             elif keys := keys_of(item):
                 for seq in seqs:
                     if (key := keys[k := seq - location.first_seq]) is not None:
-                        yield key, KnownKey(seq, item[STORED_AT_US], digest_of(item[BODIES][k]))
+                        yield key, KnownKey(seq, item[STORED_AT_US], moved.get(seq) or digest_of(item[BODIES][k]))

@@ -44,6 +44,8 @@ IMPORTED_IDS = IMPORTED_ID, IMPORTED_TEXT_ID, IMPORTED_WRITTEN_ID, IMPORTED_POST
 MOVED_ID = "30bed".ljust(OUTBOX_ID_HEX_DIGITS, "0")
 MOVED_HANDLER_ID = ("f" * 16).zfill(OUTBOX_ID_HEX_DIGITS)
 """A move stores the messages of clients and of handlers under these ids, which read like theirs. No live sender uses them."""
+ORIGINALS_SENDER_ID = "import/" + STREAMED.ljust(OUTBOX_ID_HEX_DIGITS, "0")
+"""Its numbers are the seqs of the messages that a move has stored without their original bodies (``copies``)."""
 
 
 def plain_text[T](value: T) -> T:

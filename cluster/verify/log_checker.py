@@ -548,7 +548,10 @@ class KeyChecker:
                 return
             why = "has no unexpired key"
         else:
-            _, _, digest = known
+            key, stored_at_us, digest = known
+            if alias.sender_id == ids.ORIGINALS_SENDER_ID:  # A move has stored an edited body in the original's place.
+                self._keyed[alias.session, alias.seq] = key, stored_at_us, alias.digest
+                return
             if digest in (alias.digest, ERASED_DIGEST):
                 return
             why = "has a different body"

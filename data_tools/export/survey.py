@@ -127,7 +127,7 @@ class ExportedKey(NamedTuple):
     key: str
     seq: int
     stored_at_us: int
-    digest: bytes  # Of the body, if the message is trimmed.
+    digest: bytes  # Of the original body, if the message is trimmed, replaced or erased.
 
 
 _KEYS_SHAPE: Final = TypeAdapter(list[ExportedKey])

@@ -103,9 +103,9 @@ BEGIN_AGAIN: Final = "begin the move again, with an empty export directory and a
 _TABLES: Final = """
     PRAGMA cache_size = -32768;
     CREATE TABLE sessions (name TEXT PRIMARY KEY, done, has_calls DEFAULT 0) WITHOUT ROWID;
-    CREATE TABLE keys (session TEXT, seq, key TEXT, PRIMARY KEY (session, seq)) WITHOUT ROWID;
+    CREATE TABLE keys (session TEXT, seq, key TEXT, digest, PRIMARY KEY (session, seq)) WITHOUT ROWID;
     CREATE TABLE rows (
-        partition, stored_at_us, session TEXT, seq, sender_id TEXT, n, sent_at_us, body, headers, digest, is_new
+        partition, stored_at_us, session TEXT, seq, sender_id TEXT, n, sent_at_us, body, headers, is_trimmed, is_edited, is_new
     );
 """
 _COLUMNS: Final = ["session", "seq", "sender_id", "n", "sent_at", "stored_at", "body", "headers"]
@@ -236,9 +236,10 @@ class Copier(TemporaryDatabase):
                     if is_new and sender_id in imported and body and is_call(session, split_exported(body)[0]):
                         actors.add((session,))
                     packed = pack_headers(dict(headers)) if headers else b""
-                    yield partitions[session], stored_at_us, session, seq, sender_id, n, sent_at_us, body, packed, is_new
+                    row = partitions[session], stored_at_us, session, seq, sender_id, n, sent_at_us, body, packed
+                    yield *row, body is None or (session, seq) in edited, is_new
 
-        self._database.executemany("INSERT INTO rows VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, NULL, ?)", wanted())
+        self._database.executemany("INSERT INTO rows VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, 0, ?, ?)", wanted())
         self._database.executemany("UPDATE sessions SET has_calls = 1 WHERE name = ?", actors)
         return (pc.max(rows["stored_at"]).as_py() or 0) < before_us
 
@@ -261,11 +262,11 @@ class Copier(TemporaryDatabase):
         for session, key, seq, stored_at_us, digest in keys:
             if seq <= heads[session]:
                 continue
-            self._database.execute("INSERT OR REPLACE INTO keys VALUES (?, ?, ?)", (session, seq, key))
+            self._database.execute("INSERT OR REPLACE INTO keys VALUES (?, ?, ?, ?)", (session, seq, key, digest))
             described = self._descriptions.of(session)
             if described is not None and seq < described.first_seq:
-                row = partition_of(session, self._layout.partitions), stored_at_us, session, seq, digest
-                self._database.execute("INSERT INTO rows VALUES (?, ?, ?, ?, '', 0, 0, NULL, x'', ?, 1)", row)
+                row = partition_of(session, self._layout.partitions), stored_at_us, session, seq
+                self._database.execute("INSERT INTO rows VALUES (?, ?, ?, ?, '', 0, 0, NULL, x'', 1, 0, 1)", row)
 
     async def _check_times(self) -> None:
         query = "SELECT min(stored_at_us), session FROM rows WHERE is_new AND partition = ?"
@@ -284,7 +285,7 @@ class Copier(TemporaryDatabase):
 
     async def _store_partition(self, on_step: Callable[[], object], partition: int) -> None:
         query = """
-            SELECT stored_at_us, session, seq, sender_id, n, sent_at_us, body, headers, digest, key
+            SELECT stored_at_us, session, seq, sender_id, n, sent_at_us, body, headers, is_trimmed, is_edited, digest, key
             FROM rows INDEXED BY by_time LEFT JOIN keys USING (session, seq)
             WHERE is_new AND partition = ? ORDER BY stored_at_us, session, seq
         """
@@ -301,9 +302,9 @@ class Copier(TemporaryDatabase):
         is_whole = old_exports.is_whole(self._manifest)
         messages_max, bytes_max = links.limits.run_messages_max, min(REQUEST_BYTES, links.limits.submit_bytes_max)
         following = None  # What the row that continues the last copy has.
-        rows = self._database.execute(query, (partition,))
-        for stored_at_us, session, seq, sender_id, n, sent_at_us, body, headers, digest, key in rows:
-            if digest is not None:
+        for row in self._database.execute(query, (partition,)):
+            stored_at_us, session, seq, sender_id, n, sent_at_us, body, headers, is_trimmed, is_edited, digest, key = row
+            if is_trimmed:
                 copies.append(Copy(session, seq, stored_at_us, [], [key], digest))
                 size_bytes, following = size_bytes + copies[-1].size_bytes, None
             else:
@@ -311,8 +312,10 @@ class Copier(TemporaryDatabase):
                     body = await self._stored_call(session, seq, body)
                 placed_id, producer_id = _ids_of(sender_id, is_whole)
                 n = n if producer_id else 0
-                if following != (session, stored_at_us, producer_id, seq, n) or len(copies[-1].messages) == messages_max:
-                    copies.append(Copy(session, seq, stored_at_us, [], [], b"", producer_id, n))
+                is_next = following == (session, stored_at_us, producer_id, seq, n) and copies[-1].digest is None
+                if is_edited or not is_next or len(copies[-1].messages) == messages_max:
+                    original = (digest or b"") if is_edited else None
+                    copies.append(Copy(session, seq, stored_at_us, [], [], original, producer_id, n))
                 copy = copies[-1]
                 if key is not None or copy.keys:
                     copy.keys.extend([None] * (len(copy.messages) - len(copy.keys)) + [key])

@@ -6,6 +6,10 @@ is still valid is copied as such a record too, with the key and the digest of it
 
 The messages of a stream or an HTTP producer keep their sender ids and numbers, so that their retries are recognized. If a
 producer's earlier numbers are missing, its messages are stored like any other imported ones (``placements``).
+
+An export has only the present body of an edited message, but a retry has the original one. So its copy is followed by a record
+of `ORIGINALS_SENDER_ID`, whose number is the message's seq: an ALIAS with the original's digest if the message has a valid key,
+and otherwise a SKIP. A repeated key is compared with that digest. A retry is not compared, like that of a trimmed message.
 """
 
 from collections.abc import Mapping, Sequence
@@ -15,8 +19,20 @@ from typing import Any, Final, NamedTuple
 from trilogue import wire
 from trilogue.actors.protocol import ids
 from trilogue.actors.protocol.errors import ProtocolError, UsageError
-from trilogue.actors.protocol.format.idempotency_keys import KnownKey, digest_of
-from trilogue.actors.protocol.format.records import BODIES, FIRST_SEQ, GONE, KEYED, KIND, RUN, SESSION, TRIM, Properties
+from trilogue.actors.protocol.format.idempotency_keys import DIGEST_BYTES, KnownKey, digest_of
+from trilogue.actors.protocol.format.records import (
+    ALIAS,
+    BODIES,
+    FIRST_SEQ,
+    GONE,
+    KEYED,
+    KIND,
+    RUN,
+    SESSION,
+    SKIP,
+    TRIM,
+    Properties,
+)
 from trilogue.actors.protocol.ids import check_key, check_sender_id, check_writable, has_epochs, is_streamed
 from trilogue.actors.protocol.limits import TIME_END_US, Limits
 from trilogue.actors.protocol.sequencing import placements
@@ -34,7 +50,7 @@ class Copy(NamedTuple):
     stored_at_us: int
     messages: list[PlacedMessage]
     keys: list[str | None]  # One for each message, or nothing if none has a key.
-    digest: bytes = b""  # Of the body of such a trimmed message.
+    digest: bytes | None = None  # Of the original body of such a trimmed message, or of one edited message. Empty if unknown.
     producer_id: str = ""  # The sender id of a stream or an HTTP producer, if the messages keep that.
     first_n: int = 0
 
@@ -53,7 +69,7 @@ class Copy(NamedTuple):
     def size_bytes(self) -> int:
         """An upper bound on the size of the copy's records in a frame."""
         keys_bytes = sum([len(key.encode()) + 3 for key in self.keys if key]) if self.keys else 0
-        return 2 * placements.PLACED_RECORD_BYTES + keys_bytes + size_of(self.messages)
+        return (2 + (self.digest is not None)) * placements.PLACED_RECORD_BYTES + keys_bytes + size_of(self.messages)
 
 
 def copies_of(items: Sequence[wire.CopyFields], limits: Limits) -> list[Copy]:
@@ -63,7 +79,9 @@ def copies_of(items: Sequence[wire.CopyFields], limits: Limits) -> list[Copy]:
     for session, first_seq, stored_at_us, own, keys, digest, producer_id, first_n in items:
         messages = placed[end : (end := end + len(own))]
         copy = Copy(session, first_seq, stored_at_us, messages, keys, digest, producer_id, first_n)
-        has_its_keys = len(keys) in (0, len(messages)) if messages else len(keys) == 1 and all(keys)
+        has_its_keys = len(keys) in (0, len(messages)) if messages else len(keys) == 1 and all(keys) and digest is not None
+        if digest is not None and (len(messages) > 1 or len(digest) not in (0, DIGEST_BYTES)):
+            raise ProtocolError("a copy has an invalid digest")
         if not (has_its_keys and 0 < first_seq <= copy.last_seq <= PLACED_SEQ_MAX and 0 <= stored_at_us < TIME_END_US):
             raise ProtocolError("a copy has invalid keys, seqs or times")
         if producer_id and (producer_id == GAP_SENDER_ID or not (has_epochs(producer_id) or is_streamed(producer_id))):
@@ -112,11 +130,14 @@ def decide_copy(copy: Copy, head: int, last_n: Mapping[str, int], properties: Pr
     placed, properties = placements.records_of_messages(session, first_seq, messages, last_n, numbers, properties, now_us)
     if is_streamed(producer_id):
         numbers.pop(producer_id, None)  # A session's state has no numbers of streams.
+    if messages and digest is not None:
+        names = session, ids.ORIGINALS_SENDER_ID, first_seq
+        placed.append((ALIAS, *names, first_seq, now_us, digest) if digest else (SKIP, *names, now_us))
     if not keys:
         return CopyDecision(records + placed, numbers, properties, {})
     records += (_with_keys(one, keys[one[FIRST_SEQ] - first_seq :]) if one[KIND] == RUN else one for one in placed)
     known = {
-        key: KnownKey(first_seq + at, now_us, digest_of(messages[at].body or b"") if messages else digest)
+        key: KnownKey(first_seq + at, now_us, digest_of(messages[at].body or b"") if digest is None else digest)
         for at, key in enumerate(keys)
         if key is not None
     }

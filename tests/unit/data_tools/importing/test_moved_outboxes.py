@@ -7,7 +7,7 @@ import pytest
 
 from moving import export_to, load
 from trilogue.actors.protocol.limits import Limits
-from trilogue.client import OutboxUnusable, SyncClient
+from trilogue.client import ConflictingKey, OutboxUnusable, SyncClient
 from trilogue.testing import TestSystem
 
 pytestmark = pytest.mark.real_clock
@@ -52,3 +52,37 @@ def test_messages_that_were_stored_without_an_ack_are_not_stored_again(tmp_path,
         for session in SESSIONS:
             between = [b"another client"] * (session == SESSIONS[1])
             assert [one.body for one in new.client.history(session)] == [b"acked", b"unacked", *between, b"unsent", b"new"]
+
+
+@pytest.mark.guarantee("G5")
+@pytest.mark.parametrize("moves", [1, 2])
+def test_retries_and_keys_are_recognized_although_their_messages_were_edited_before_the_move(tmp_path, moves):
+    (running := tmp_path / "running").mkdir()
+    bodies, keys = [b"%d" % k for k in range(7)], [None, None, None, "replaced", "erased", "kept", "late"]
+    with TestSystem() as old, TestSystem() as between, TestSystem() as new:
+        with till(old, running, limits=Limits(outbox_tidy_ms=600_000)) as client:
+            client.send("other", b"acked")
+            client.post_many([("room", body) for body in [*bodies, bodies[3]]], keys=[*keys, keys[3]])
+            client.flush()
+            killed = shutil.copytree(running, tmp_path / "killed")
+        for seq in 2, 4:
+            old.client.replace("room", seq, b"edited", sender="ann")
+            old.client.erase("room", seq + 1)
+        targets = [between, new][-moves:]
+        export_to(old, tmp_path / "export")
+        load(targets[0], tmp_path / "export")
+        for seq in 2, 7:
+            old.client.replace("room", seq, b"edited between the rounds", sender="ann")
+        expected = [(one.body, one.edit) for one in old.client.history("room")]
+        for source, target, place in zip([old, between], targets, ["export", "second"], strict=False):
+            export_to(source, tmp_path / place, last=True)
+            load(target, tmp_path / place)
+
+        with till(new, killed, outbox_moved_to=id_of(new, killed)) as client:
+            assert client.flush() is None
+        for seq, key in enumerate(keys[3:], 4):
+            assert new.client.send("room", bodies[seq - 1], key=key).seq == seq
+            for other in b"edited", b"":
+                with pytest.raises(ConflictingKey):
+                    new.client.send("room", other, key=key)
+        assert [(one.body, one.edit) for one in new.client.history("room")] == expected

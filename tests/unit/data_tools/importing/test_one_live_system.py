@@ -251,6 +251,7 @@ def test_many_keys_of_one_session_move_across_a_restart_and_the_log_verifies(old
     for keys in range(80), range(80, 160):  # A store lists only fewer senders at once.
         seqs += send_all(old.client, keys)
         old.client.erase("gone", 1)
+        old.client.replace("busy", seqs[-1], b"edited", sender="ann")
         with started(tmp_path / "new") as new:
             move(old, new, tmp_path / "moved", last=keys.start > 0)
     with started(tmp_path / "new") as new, SyncClient(sender="ann", address=new.address, token=new.token) as client:

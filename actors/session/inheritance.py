@@ -146,7 +146,7 @@ class Inheritance:
         return False
 
     def _inherited(self, frame: bytes, indexes: range, header: Header) -> Iterator[tuple[bytes, int]]:
-        """Yield the payload and the record count of each of the child's frames that come from this frame."""
+        """Yield the payload and the count of each of the child's frames that come from this frame."""
         if not header.is_span or (span := span_of(frame)) is None:
             yield self._filter.inherit(frame)
             return

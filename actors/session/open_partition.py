@@ -40,7 +40,7 @@ from trilogue.actors.protocol.format.blocks import reader_runs_of
 from trilogue.actors.protocol.format.handler_sessions import move_state_name
 from trilogue.actors.protocol.format.marks import Setbacks
 from trilogue.actors.protocol.format.move_states import NO_MOVE, MoveStage, MoveState
-from trilogue.actors.protocol.format.records import ClockJumps, Numbered, Run, Unnumbered, pack_records, unpack_record
+from trilogue.actors.protocol.format.records import ClockJumps, Numbered, Run, Unnumbered, count_of, pack_records, unpack_record
 from trilogue.actors.protocol.ids import check_session
 from trilogue.actors.protocol.layout import Layout, partition_number
 from trilogue.actors.protocol.limits import Limits
@@ -146,7 +146,7 @@ class FrameCutter:
                 break
             records = sequencer.cut_frame(index)
             payload = pack_records(records)
-            log.propose(payload, len(records))
+            log.propose(payload, count_of(records))
             self.log_bytes += len(payload)
             if self.log_bytes - self._grown_at_bytes >= GROWTH_BYTES:
                 self._grown_at_bytes = self.log_bytes

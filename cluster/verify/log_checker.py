@@ -23,12 +23,10 @@ from dataclasses import dataclass, field
 from heapq import heappop, heappush
 from typing import Any, Final, NamedTuple
 
-import msgspec
-
 from trilogue.actors.protocol import ids, layout
 from trilogue.actors.protocol.errors import ProtocolError
 from trilogue.actors.protocol.format import records as record_format
-from trilogue.actors.protocol.format.compacted_frame import header_of, is_compacted, payload_of_records
+from trilogue.actors.protocol.format.compacted_frame import header_of, payload_of_records
 from trilogue.actors.protocol.format.folds import FoldedNumbers
 from trilogue.actors.protocol.format.frames import Header
 from trilogue.actors.protocol.format.handler_sessions import may_be_actor
@@ -129,8 +127,6 @@ class FoldChecker:
 
 
 PROBLEMS_KEPT_MAX = 1_000
-
-_decode_raw = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
 
 
 class Problem(NamedTuple):
@@ -321,13 +317,10 @@ class PartitionChecker:
         except ProtocolError as error:
             self.findings.add("record", where, str(error))
             return False
-        if is_compacted(frame):  # Its runs may be in other blocks, but each original block had at least one.
-            count = len(records)
-            is_whole = count >= header.count or any(isinstance(record, record_format.Omitted) for record in records)
-        else:
-            is_whole = (count := len(_decode_raw(payload_of_records(frame)))) == header.count
-        if not is_whole:
-            self.findings.add("record", where, f"it has {count} records, but its header says {header.count}")
+        count = record_format.count_of(items)
+        is_whole = header.count in (count, len(items))  # Releases up to 0.9.0 have counted each run as 1.
+        if not is_whole and not any(isinstance(record, record_format.Omitted) for record in records):
+            self.findings.add("record", where, f"it has {count} messages and other records, but its header says {header.count}")
         for record, item in zip(records, items, strict=True):
             self._check_record(where, index, record)
             if isinstance(record, record_format.Run) and (keys := record_format.keys_of(item)):

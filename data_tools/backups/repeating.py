@@ -304,7 +304,7 @@ class Repetition:
                 epoch=end.epoch,
                 index=end.frame + 1,
                 prev_crc=end.crc,
-                count=len(records),
+                count=record_format.count_of(records),
                 committed_upto=end.frame,
                 payload=record_format.pack_records(records),
             )

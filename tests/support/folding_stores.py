@@ -13,7 +13,7 @@ from trilogue.actors.journal.media.files import FilesMedium
 from trilogue.actors.protocol.errors import Unavailable
 from trilogue.actors.protocol.format.compacted_frame import header_of
 from trilogue.actors.protocol.format.frames import encode_frame
-from trilogue.actors.protocol.format.records import ALIAS, EDIT, EXPIRY, REVISED, RUN, SKIP, TRIM, pack_records
+from trilogue.actors.protocol.format.records import ALIAS, EDIT, EXPIRY, REVISED, RUN, SKIP, TRIM, count_of, pack_records
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.storage.store_state import RespondEffect, WriteFrame
 from trilogue.actors.store.contents import StoreContents
@@ -115,7 +115,7 @@ class Log:
             epoch=self.epoch,
             index=self.last + 1,
             prev_crc=self.crc,
-            count=len(records),
+            count=count_of(records),
             committed_upto=self.last,
             payload=pack_records([*records]),
         )

@@ -32,6 +32,7 @@ from trilogue.actors.protocol.format.records import (
     Run,
     Sealed,
     TrimmedRun,
+    count_of,
     pack_records,
     unpack_record,
 )
@@ -105,7 +106,7 @@ class ChildFilter:
         return handler_sessions.name_in_partition(name, self._partition, self._layout.partitions)
 
     def inherit(self, frame: bytes, crc: int | None = None) -> tuple[bytes, int]:
-        """Return the payload of the child's frame for an intact frame of its parent, and the number of its records.
+        """Return the payload of the child's frame for an intact frame of its parent, and its `count_of`.
 
         For a frame that is expanded from a span, `crc` is the original's CRC, or 0 if that is unknown.
         """
@@ -145,7 +146,7 @@ class ChildFilter:
         stored_at_us = unpack_record(item).stored_at_us if item else 0
         marker = Inherited(INHERITED, crcs, is_last, [number for pair in elsewhere.items() for number in pair], stored_at_us)
         records = as_stored([marker, *parts])
-        return pack_records(records), len(records)
+        return pack_records(records), count_of(records)
 
 
 def messages_in(item: list[Any]) -> int:

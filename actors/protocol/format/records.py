@@ -293,6 +293,20 @@ pack_records: Callable[[list[Any]], bytes] = msgspec.msgpack.encode  # the bytes
 """Encodes records as a frame payload. Each record is a sequence in one of the layouts in the module docstring."""
 
 
+def count_of(records: Iterable[Any]) -> int:
+    """Return a frame's `Header.count`. A record counts as its messages, or else as 1, so compaction keeps the sum."""
+    total = 0
+    for record in records:
+        if type(record) is Batch:
+            total += len(record.bodies)
+        elif (kind := record[KIND]) == THINNED:
+            _, batch, counts, _ = record
+            total += len(batch) + sum([messages - 1 for messages in counts if messages])
+        else:
+            total += len(record[BODIES]) if kind in (RUN, KEYED) else TrimmedRun._make(record).messages if kind == GONE else 1
+    return total % (1 << 32)  # An import may skip any number of seqs.
+
+
 def unpack_records(payload: bytes | memoryview) -> list[Record]:
     """Decode the records of a payload. Raises `ProtocolError` if the bytes are not valid output of `pack_records`."""
     return [unpack_record(item) for item in unpack_items(payload)]

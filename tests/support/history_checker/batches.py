@@ -16,10 +16,16 @@ def records_in(records: list[Any]) -> Iterator[list[Any]]:
             yield record
         elif record[0] == 20:
             _, batch, counts, keyed = record
-            runs = zip(_runs_of(batch), counts, strict=True)
-            yield from ([7, *run[1:6], count, keyed.pop(0)] if count else run for run, count in runs)
+            runs, keys = zip(_runs_of(batch), counts, strict=True), iter(keyed)
+            yield from ([7, *run[1:6], count, next(keys)] if count else run for run, count in runs)
         else:
             yield from _runs_of(record) if record[0] == 19 else [record]
+
+
+def count_of(records: list[Any]) -> int:
+    """Return the count in a frame's header: its messages and its other records."""
+    runs = [one if type(one) is list else [0] for one in records_in(records)]
+    return sum(len(one[7]) if one[0] in (1, 6) else one[6] if one[0] == 7 else 1 for one in runs) % 2**32
 
 
 def _runs_of(batch: list[Any]) -> list[list[Any]]:

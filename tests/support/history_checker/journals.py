@@ -40,7 +40,7 @@ from zlib import crc32
 
 import msgpack
 
-from history_checker.batches import records_in
+from history_checker.batches import count_of, records_in
 
 HEADER = struct.Struct("<IBBHQIQQIIIQII")
 MAGIC = b"\x7fTRL"
@@ -424,8 +424,8 @@ class _Log:
                 records = msgpack.unpackb(record.payload[HEADER.size * (record.flags == THIN) :], raw=False, use_list=True)
             except ValueError as error:
                 raise _Bad(f"undecodable records: {error}") from None
-            if len(records) != header.count and record.flags != THIN:
-                raise _Bad(f"{len(records)} records where the header says {header.count}")
+            if header.count not in (len(records), count_of(records)) and record.flags != THIN:
+                raise _Bad(f"{count_of(records)} messages and other records where the header says {header.count}")
         fields = header.epoch, header.crc, header.committed_upto, [*records_in(records)], header.prev_crc
         extent = number, record.offset, record.following
         return header.index, Frame(*fields, record.flags == THIN, record.payload is None, extent)

@@ -6,9 +6,22 @@ from typing import Any
 
 import pytest
 
+from trilogue.actors.protocol.format.blocks import as_stored
 from trilogue.actors.protocol.format.compacted_frame import with_records
 from trilogue.actors.protocol.format.frames import HEADER_BYTES, encode_frame
-from trilogue.actors.protocol.format.records import ALIAS, EXPIRY, FLOOR, GONE, JUMPS, KEYED, RUN, SKIP, TRIM, pack_records
+from trilogue.actors.protocol.format.records import (
+    ALIAS,
+    EXPIRY,
+    FLOOR,
+    GONE,
+    JUMPS,
+    KEYED,
+    RUN,
+    SKIP,
+    TRIM,
+    count_of,
+    pack_records,
+)
 from trilogue.actors.protocol.ids import partition_of
 from trilogue.cluster.verify.log_checker import PROBLEMS_KEPT_MAX, Findings, PartitionChecker
 
@@ -77,10 +90,20 @@ def test_three_identical_valid_copies_pass_and_messages_are_counted_once() -> No
     assert findings.bytes == 3 * sum(map(len, good))
 
 
-@pytest.mark.parametrize(("kept", "found"), [(3, []), (2, ["record"])])
-def test_a_compacted_frame_may_regroup_its_records_but_not_lose_any(kept: int, found: list[str]) -> None:
-    records = [run(1, 1), run(1, 2, sender_id=BOB), run(2, 3)]
-    assert kinds(judged([with_records(*chain([records]), records[:kept])])) == found
+@pytest.mark.parametrize(("kept", "found"), [(3, []), (2, ["record"]), (4, ["record"])])
+@pytest.mark.parametrize("has_blocks", [False, True])
+def test_a_compacted_frame_may_regroup_its_records_but_not_lose_or_gain_any(has_blocks, kept, found) -> None:
+    records = [run(1, 1, 4), run(1, 5, sender_id=BOB), run(5, 6, 2), skip(7)]
+    stored = as_stored(records[:3])
+    [frame] = chain([stored], count=count_of(stored)) if has_blocks else chain([records[:3]])
+    assert kinds(judged([with_records(frame, records[:kept])])) == found
+
+
+def test_a_trimmed_run_counts_as_its_messages_inside_and_outside_a_block() -> None:
+    gone, trim = [GONE, SESSION, ALICE, 1, 1, 1, 2**40 + 3, []], [TRIM, SESSION, 2**40 + 4, 1]
+    for records, count in ([gone, trim], 4), ([gone, run(1, 2**40 + 4, 2, BOB), trim], 6):
+        assert count_of(stored := as_stored(records)) == count
+        assert kinds(judged(chain([stored], count=count))) == []
 
 
 def test_the_result_does_not_depend_on_how_frames_are_batched() -> None:

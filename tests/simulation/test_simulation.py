@@ -30,8 +30,8 @@ SEEDS, SEEDS_MAX = 100, 600
 REPLAY = Path(__file__).with_name("replay.py")
 
 SCENARIOS: dict[str, tuple[int, str]] = {
-    "a declared replica lacked frames committed while it joined": (52, "joins"),
-    "ranges were merged after a backfill that predated the store's truncation": (42, "joins"),
+    "a declared replica lacked frames committed while it joined": (48, "joins"),
+    "ranges were merged after a backfill that predated the store's truncation": (4, "joins"),
 }
 """Regression runs as (seed, profile). They fail if the bug `declare_behind` or `any_fill` is planted."""
 

@@ -792,7 +792,7 @@ OWN: dict[str, Bug] = {
         "trusts a backfill that was ordered before the store was truncated and rejoined",
         [(LogWriter, "handle", _any_fill)],
         "joins",
-        2500,
+        100,
     ),
     "one_must_remember": Bug(
         "a writer that has the tail waits for an undamaged replica although all are damaged",

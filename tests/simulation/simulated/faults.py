@@ -120,12 +120,15 @@ class Faults(EventScheduler):
     def cut_off_a_store(self) -> None:
         process = self._pick([session for session in self.sessions if session.alive])
         if process is not None:
-            name = self.step_rng.choice(list(self.stores))
-            self.cut_off.add((process.name, name))
-            for link in list(process.links):
-                if link.ends[0] is process and link.info.name == name:
-                    link.cut()
-            self._later(20, 300, self.cut_off.discard, (process.name, name))
+            self._later(20, 300, self.cut_off.discard, self._cut_off(process, self.step_rng.choice(list(self.stores))))
+
+    def _cut_off(self, process: SessionProcess, name: str) -> tuple[str, str]:
+        """Keep the process from reaching a store, until the result is removed from `cut_off`."""
+        self.cut_off.add((process.name, name))
+        for link in list(process.links):
+            if link.ends[0] is process and link.info.name == name:
+                link.cut()
+        return process.name, name
 
     def flap_a_client(self) -> None:
         """Disconnect and reconnect a client repeatedly."""
@@ -376,6 +379,37 @@ class Faults(EventScheduler):
                 return
         if tries:
             self.again(1, self.pause_a_backfilling_store, tries - 1)
+
+    def outlive_a_backfill(self, tries: int = 300) -> None:
+        """Make a store leave during its backfill, and join again before the writer learns how far that backfill got.
+
+        A real backfill ends that late if it waits for a slow source.
+        """
+        for owner in self.owners:
+            if owner.log is not None and (link := owner.connections.get(owner.log._filling)) is not None:
+                owner.late_backfills.add(number := owner.log._fills)
+                self._cut_off(owner, link.info.name)
+                self._rejoin(owner, owner.log, link.info, number, None, 800)
+                return
+        if tries:
+            self.again(1, self.outlive_a_backfill, tries - 1)
+
+    def _rejoin(self, owner: SessionProcess, log: Any, store: Any, number: int, left_at: int | None, tries: int) -> None:
+        """Keep the store out until it has missed a commit. `left_at` is the last commit when it left the ensemble."""
+        if left_at is None and store not in log.members:
+            left_at = log.committed
+            self._one_more_message()
+        elif left_at is not None and log.committed > left_at and (owner.name, store.name) in self.cut_off:
+            self.cut_off.discard((owner.name, store.name))
+            self._later(50, 200, self.cut_off.discard, self._cut_off(owner, self.step_rng.choice(log.members).name))
+        elif left_at is not None and store in log.members:
+            self.count("fault: a store has rejoined before the end of its backfill")
+            tries = 0
+        if tries and owner.alive and owner.log is log:
+            self.again(1, self._rejoin, owner, log, store, number, left_at, tries - 1)
+        else:
+            self.cut_off.discard((owner.name, store.name))
+            owner.late_backfills.discard(number)
 
     def _crash_later(self, name: str, step_rng: Random) -> None:
         self.step_rng = step_rng

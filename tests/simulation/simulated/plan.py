@@ -41,7 +41,7 @@ PROFILES: dict[str, dict[str, int]] = {
     },
     "joins": {
         "half_open_joiner": 6, "pause_a_backfilling_store": 4, "take_out_a_store": 4, "empty_a_store": 1, "slow_a_disk": 2,
-        "crash_a_store": 2, "stall_a_link": 1, "pause_a_store": 2,
+        "crash_a_store": 2, "stall_a_link": 1, "pause_a_store": 2, "outlive_a_backfill": 3,
     },
     "refills": {
         "crash_a_busy_owner": 4, "crash_a_busy_store": 3, "order_without_liveness_check": 3, "cut_off_a_store": 2,

@@ -11,7 +11,7 @@ from simulated.shells.serving import AGAIN_MS, Serving
 from simulated.shells.store import LOG_ID, PARTITION, StoreProcess
 from simulated.witness import crc_of
 from trilogue import wire
-from trilogue.actors.protocol.format.records import FLOOR, LowWatermark, pack_records
+from trilogue.actors.protocol.format.records import FLOOR, LowWatermark, count_of, pack_records
 from trilogue.actors.protocol.format.refusals import Code
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.replication.ensemble import ReplicationOptions
@@ -79,6 +79,7 @@ class SessionProcess(Serving):
         self._resting = False
         self._last_index = 0
         self._cut_is_due = self._idle_is_due = False
+        self.late_backfills: set[int] = set()  # The numbers of the backfills whose ends are not reported yet.
         for store in stores:
             self._connect(store)
 
@@ -290,6 +291,12 @@ class SessionProcess(Serving):
         else:
             self._fill_next(machine, order, None, None)
 
+    def _report(self, machine: PartitionWriter, event: BackfillDoneEvent) -> None:
+        if event.number in self.late_backfills and not self.world.calm:
+            self.world.at(1, self, self._report, machine, event)
+        else:
+            self._to(machine, event)
+
     def _fill_next(self, machine: PartitionWriter, order: Backfill, before: Any, answer: Any) -> None:
         """Continue a backfill. `answer` is the store's next missing frame, or None; `before` is the previous answer."""
         if machine is not self.machine:
@@ -299,7 +306,7 @@ class SessionProcess(Serving):
         base, index, crc = lacks or (order.last + 1, 0, 0)
         if index < order.first or lacks == before or not sources:
             wait_ms = 0 if base <= order.first else AGAIN_MS
-            self.world.at(wait_ms, self, self._to, machine, BackfillDoneEvent(order.number, order.store, base))
+            self.world.at(wait_ms, self, self._report, machine, BackfillDoneEvent(order.number, order.store, base))
             return
 
         def fetched(answer: Any) -> None:
@@ -397,7 +404,7 @@ class SessionProcess(Serving):
         assert log is not None
         while self.alive and self.sequencer.queue and log.has_room:
             records = self.sequencer.cut_frame(log.last_index + 1)
-            self._feed(PayloadProposedEvent(pack_records(records), len(records)))
+            self._feed(PayloadProposedEvent(pack_records(records), count_of(records)))
 
     def _plan_idle(self) -> None:
         if not self._idle_is_due:

@@ -23,6 +23,7 @@ A *span* is one compacted frame that stands for consecutive frames which folding
 - Both headers have the version `SPAN_VERSION`.
 """
 
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import dropwhile
@@ -53,7 +54,7 @@ from trilogue.actors.protocol.format.records import (
     pack_records,
     stored_at_of,
 )
-from trilogue.actors.protocol.ids import HIDDEN
+from trilogue.actors.protocol.ids import HIDDEN, OUTBOX_ID_HEX_DIGITS, is_streamed
 
 FULL_NAME_BYTES: Final = 128 * 1024
 """A fold is full at `fold_pieces_max` pieces, or once its senders' ids have this size."""
@@ -78,6 +79,9 @@ class FoldedNumbers:
 
     A piece has a sender and a size. A positive size is the number of its messages, 0 stands for a skipped number, and -k for a
     number that repeated the key of seq k. A piece continues its sender's numbers, unless `jumps` has its first number.
+
+    A stream jumps at nearly every piece. So its jumps are stored as *steps*, which compress well: one for each piece, which is
+    the distance from the stream's previous jump under any sender, or 0.
     """
 
     def __init__(self) -> None:
@@ -94,12 +98,14 @@ class FoldedNumbers:
         numbers = cls()
         try:
             packed = zlib_ng.decompressobj().decompress(fold.packed, UNPACKED_BYTES_MAX)
-            senders, numbers._who, numbers._sizes, jumps = msgpack.unpackb(packed)
+            senders, numbers._who, numbers._sizes, jumps, *steps = msgpack.unpackb(packed)
             numbers.senders = [*map(SenderRange._make, senders)]
             numbers._jumps = dict(jumps)
             numbers._places = {one.sender_id: place for place, one in enumerate(numbers.senders)}
             numbers.name_bytes = sum(map(len, numbers._places))
             is_valid = len(numbers._who) == len(numbers._sizes) and {*numbers._who} == {*range(len(senders))}
+            if is_valid and steps:
+                numbers._take_steps(*steps)
             is_valid = is_valid and sum([size for size in numbers._sizes if size > 0]) == fold.before - fold.first_seq
         except _ZlibError, ValueError, TypeError, msgpack.UnpackException:
             is_valid = False
@@ -128,7 +134,24 @@ class FoldedNumbers:
         self._sizes.append(size)
 
     def packed(self) -> bytes:
-        return zlib_ng.compress(msgpack.packb([self.senders, self._who, self._sizes, [*self._jumps.items()]]))
+        streams, last_n = self._streams(), defaultdict[str, int](int)
+        jumps, steps = [], [0] * len(self._sizes)
+        for piece, n in sorted(self._jumps.items()):
+            if (stream := streams[self._who[piece]]) and n != last_n[stream]:
+                steps[piece], last_n[stream] = n - last_n[stream], n
+            else:
+                jumps.append((piece, n))
+        return zlib_ng.compress(msgpack.packb([self.senders, self._who, self._sizes, jumps, *[steps] * any(steps)]))
+
+    def _take_steps(self, steps: list[int]) -> None:
+        streams, last_n = self._streams(), defaultdict[str, int](int)
+        for piece, (who, step) in enumerate(zip(self._who, steps, strict=True)):
+            if step:
+                self._jumps[piece] = last_n[streams[who]] = last_n[streams[who]] + step
+
+    def _streams(self) -> list[str]:
+        """Return each sender's stream, or ""."""
+        return [one.sender_id[-OUTBOX_ID_HEX_DIGITS:] if is_streamed(one.sender_id) else "" for one in self.senders]
 
     def runs(self, fold: Fold) -> Iterator[tuple[str, range]]:
         """Yield the sender id and the seqs of each piece with messages."""

@@ -28,7 +28,6 @@ from trilogue.client.parts import ClientParts
 from trilogue.commits.commit import unpack
 
 PAGE_ROOMS_MAX: Final = 1_000
-REQUEST_MEMBERS_MAX: Final = 10_000
 LAST_TIMES_MAX: Final = 200_000
 READ_ROOMS_MIN: Final = 16
 _UNKNOWN_US: Final = 2**63
@@ -231,7 +230,7 @@ async def names_of(links: Links, session: str, after: str, limit: int, joined: b
         )
 
     found: dict[str, int] = {}
-    while count := min(limit - len(found), REQUEST_MEMBERS_MAX):
+    while count := min(limit - len(found), links.limits.request_members_max):
         pages = await links.across(partial(ask, (after, count)))
         merged: dict[str, int] = {}
         for page in pages:  # One partition may have a member's grant, and another its position.
@@ -249,7 +248,7 @@ async def standings_of(links: Links, session: str, names: Collection[str]) -> di
     """Return what `wire.Standings` says of each member."""
 
     async def ask(log: int, some: list[str]) -> None:
-        for batch in batched(some, REQUEST_MEMBERS_MAX, strict=False):
+        for batch in batched(some, links.limits.request_members_max, strict=False):
             columns = await links.ask(log, tuple, wire.Standings(log, session, [*batch]))
             found.update(zip(batch, zip(*columns, strict=True), strict=True))
 

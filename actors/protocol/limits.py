@@ -188,6 +188,7 @@ class FixedLimits:
     http_refused_bytes_per_s: int = 16 * MIB  # Rate at which the rest of a refused request body is read and discarded.
     http_lingering_spare_max: int = 64  # How far lingering connections may exceed the connection limit.
     member_rooms_max: int = 200_000  # Maximum number of rooms in all sync streams of one member.
+    request_members_max: int = 10_000  # Maximum number of members that one request lists or asks about.
     watched_members_max: int = 2_000_000  # Maximum number of members in all rooms whose presence a gateway watches.
     gateway_report_ms: int = 5_000  # Interval of a gateway's reports to the Supervisors.
     gateway_listed_ms: int = 600_000  # How long a gateway stays listed after a report.
@@ -320,6 +321,7 @@ class FixedLimits:
     step_threads_max: int = 256  # Maximum number of threads that run synchronous `ctx.once` steps.
     status_sessions_max: int = 10_000  # `handlers status` stops reading after this many sessions.
     status_ms: int = 3_000  # `handlers status` stops reading after this long.
+    frozen_ms: int = 20_000  # Workers that have been silent for this long count as frozen.
 
     # The logs of states, journals and timers
     chunk_bytes_max: int = 256 * KIB  # Maximum size of a chunk.

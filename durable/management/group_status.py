@@ -35,8 +35,6 @@ ENTRIES_PER_PARKED_MAX: Final = 10
 """A bounded status reads at most this many entries per wanted session, because listed sessions may have resumed."""
 ALARMS_TIME_SHARE: Final = 1 / 3
 """The part of `Limits.status_ms` that may go to reading alarms."""
-FROZEN_S: Final = 20
-"""Workers that have been silent for this long count as frozen."""
 SIGNAL_SHOWN_BYTES_MAX: Final = 4 << 10
 SCAN_RUNS: Final = 4_000
 """A bounded status aims at this many runs in each read of the log, so that decoding them does not block the event loop."""
@@ -172,7 +170,7 @@ async def _status(group: str, parked_max: int | None, partitions: list[Partition
         found["unreceived_signals"] = unreceived
     if delayed := longest(one.delayed for one in parts):
         found["delayed"] = delayed
-    if (frozen_s := max(one.silent_s if one.behind["messages"] else 0 for one in parts)) >= FROZEN_S:
+    if (frozen_s := max(one.silent_s if one.behind["messages"] else 0 for one in parts)) >= access.limits.frozen_ms / 1000:
         found["frozen_s"] = frozen_s
     if limits:
         found["limits"] = limits

@@ -22,7 +22,7 @@ from trilogue.actors.protocol.ids import POSITIONS, check_session
 from trilogue.actors.runtime.tasks import Tasks, for_each
 from trilogue.client.connection.links import Links
 from trilogue.client.connection.routes import Divided
-from trilogue.client.rooms import REQUEST_MEMBERS_MAX, names_of, standings_of
+from trilogue.client.rooms import names_of, standings_of
 from trilogue.gateway.auth.authentication import AdmittedRequest
 from trilogue.gateway.responses import COMMENT, BadRequest, flag_of, query_of
 from trilogue.gateway.sessions.live import LiveReader
@@ -129,7 +129,7 @@ class GatewayPresence:
         reports, position = self._reports[log], None
         while self._streams or self._watched or reports.changes:
             reports.is_due.clear()
-            changes = dict(islice(reports.changes.items(), REQUEST_MEMBERS_MAX))
+            changes = dict(islice(reports.changes.items(), self._links.limits.request_members_max))
             try:
                 news = await self._links.ask(log, lambda news: news, wire.Present(log, self._id, changes, position))
             except Divided:

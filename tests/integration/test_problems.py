@@ -36,9 +36,10 @@ from trilogue.actors.runtime import system_calls
 from trilogue.cli import main as cli
 from trilogue.cli.operations import certs
 from trilogue.client import Rights, SyncClient, new_token
+from trilogue.client.reading.pattern_source import PatternSource
 from trilogue.cluster import App, RetryPolicy, launch
 from trilogue.cluster.health import doctor, groups, kinds
-from trilogue.cluster.health.kinds import KINDS
+from trilogue.cluster.health.kinds import KINDS, READER_LAG_S_MAX
 from trilogue.cluster.metrics.exporter import LeaderSampler, SystemCollector
 from trilogue.cluster.running import status
 from trilogue.cluster.running.changes import request_supervisor
@@ -365,7 +366,11 @@ def test_slow_calls(operator, shop, monkeypatch):
 @causes("reader_behind")
 def test_a_dead_reader_is_reported_until_it_is_forgotten(operator, shop, monkeypatch):
     _, _, client, _ = shop
-    monkeypatch.setattr("trilogue.cluster.health.kinds.READER_LAG_S_MAX", 0)
+
+    async def later_us(source, now_us=PatternSource.now_us):
+        return await now_us(source) + READER_LAG_S_MAX * 1_000_000
+
+    monkeypatch.setattr(PatternSource, "now_us", later_us)
     for number in range(8):
         client.send(f"chat-{number}", b"")
     with client.follow("chat-*", share=(1, 2), name="index"):
@@ -381,7 +386,7 @@ def test_a_dead_reader_is_reported_until_it_is_forgotten(operator, shop, monkeyp
 
 @causes("workers_frozen")
 def test_a_frozen_worker_with_a_waiting_call(operator, system, monkeypatch):
-    monkeypatch.setattr(group_status, "FROZEN_S", 1)
+    give_clients(monkeypatch, frozen_ms=1_000)
     (operator.root / "frozen_shop.py").write_text(OLD_APP)
     command = [sys.executable, "-m", "trilogue.cluster", "handlers", "run", "frozen_shop:app", *operator.options]
     with subprocess.Popen(command, cwd=operator.root, env={**os.environ, "PYTHONPATH": str(operator.root)}) as worker:

@@ -8,8 +8,8 @@ import pytest
 from trilogue import wire
 from trilogue.actors.protocol.delivery.pattern_pages import LogPosition
 from trilogue.actors.protocol.errors import ProtocolError
-from trilogue.client.reading import page_steps, pattern_source
-from trilogue.client.reading.page_steps import Stretch, messages_in, steps_of, table_in
+from trilogue.client.reading import pattern_source
+from trilogue.client.reading.page_steps import BATCH_MESSAGES, Stretch, messages_in, steps_of, table_in
 from trilogue.client.reading.pattern_source import PatternPage
 
 pytestmark = [pytest.mark.quick, pytest.mark.guarantee("G17")]
@@ -21,7 +21,7 @@ def generated(rng):
     """Return a page, and for each message its position in the log and its content."""
     entries, wanted, seq = [], [], 1
     for frame in range(rng.randint(1, 4)):
-        count, step = rng.choice([1, 5, 60]), rng.choice([1, 3])
+        count, step = rng.choice([1, BATCH_MESSAGES // 2, 3 * BATCH_MESSAGES + 7]), rng.choice([1, 3])
         places, seqs = [*range(2, 2 + count * step, step)], range(seq, seq := seq + count)
         senders, bodies = rng.choices(["ann", "b/ö"], k=count), [rng.randbytes(20) for _ in seqs]
         headers = [rng.choice([{}, {"k": str(one)}]) for one in seqs]
@@ -34,8 +34,7 @@ def generated(rng):
 
 
 @pytest.mark.parametrize("seed", range(60))
-def test_each_position_lies_between_the_messages_that_were_taken_and_the_rest(seed, monkeypatch):
-    monkeypatch.setattr(page_steps, "BATCH_MESSAGES", 10)
+def test_each_position_lies_between_the_messages_that_were_taken_and_the_rest(seed):
     rng = random.Random(seed)
     page, wanted = generated(rng)
     steps, taken = steps_of(0, page)[::-1], 0
@@ -52,7 +51,7 @@ def test_each_position_lies_between_the_messages_that_were_taken_and_the_rest(se
             assert [*found] == [(fields[3], fields[5], [*headers.items()]) for _, fields, headers in own]
         else:
             assert [(one, one.headers) for one in batch] == [(fields, headers) for _, fields, headers in own]
-            assert len(batch) < 30
+            assert len(batch) < 3 * BATCH_MESSAGES
         assert own[-1][0] < position <= (wanted[taken][0] if taken < len(wanted) else page.end)
     assert (taken, position) == (len(wanted), page.end)
 

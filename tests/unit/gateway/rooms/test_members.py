@@ -11,7 +11,6 @@ from members import begun, holder, keyed_gateway, member
 from trilogue import TerminalError, wire
 from trilogue.actors.store.reader import StoreReader
 from trilogue.client import InvalidRange, InvalidSession, Prefix, UsageError
-from trilogue.client import rooms as client_rooms
 from trilogue.client.client import parts_of
 
 
@@ -197,15 +196,14 @@ async def test_a_moderator_erases_what_it_sees_and_the_check_gets_the_original(s
     assert await system.bodies("room") == [b"0", b"", b"2", b'"checked"']
 
 
+@pytest.mark.bounds(request_members_max=3)
 @in_system
 async def test_a_large_room_is_listed_in_several_requests(system):
     names = [f"member-{k:02}" for k in range(40)]
     await asyncio.gather(*(system.client.grant(name, "room") for name in names[::2]))
     await asyncio.gather(*(system.client.read("room", 0, member=name) for name in names[1::2]))
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(client_rooms, "REQUEST_MEMBERS_MAX", 3)
-        assert [one.name for one in await system.client.members("room", joined=True)] == names
-        assert [one.name for one in await system.client.members("room", after=names[4], limit=7)] == names[6:20:2]
+    assert [one.name for one in await system.client.members("room", joined=True)] == names
+    assert [one.name for one in await system.client.members("room", after=names[4], limit=7)] == names[6:20:2]
 
 
 @in_system

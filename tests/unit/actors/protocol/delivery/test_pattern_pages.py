@@ -41,7 +41,8 @@ class World:
         self.index = PatternIndex[str](0)
 
     def commit(self) -> None:
-        new = [[self._run() for _ in range(self.random.randrange(6))] for _ in range(self.random.randint(1, 3))]
+        sizes = self.random.choices([*range(6), pattern_pages.SORTED_MESSAGES_MIN], k=self.random.randint(1, 3))
+        new = [[self._run() for _ in range(runs)] for runs in sizes]
         self.frames += new
         self.index.committed(len(self.frames), [run.session for frame in new for run in frame], self.now_ms)
         if self.feeds.is_kept:
@@ -133,9 +134,8 @@ def read_part_of_a_page(world: World, position: LogPosition, got: dict[str, int]
 
 @pytest.mark.guarantee("G17")
 @pytest.mark.parametrize("slots", [None, (0, SLOTS), (slot_of("chat-a"), slot_of("chat-a") + 1)], ids=str)
-def test_every_message_is_delivered_once_in_order_or_reported_as_a_gap(slots, monkeypatch) -> None:
+def test_every_message_is_delivered_once_in_order_or_reported_as_a_gap(slots) -> None:
     """This holds whether a page comes from the feed or from a store."""
-    monkeypatch.setattr(pattern_pages, "SORTED_MESSAGES_MIN", 3)
     served = Counter[str]()
     for seed in range(30):
         world, position, got = World(seed, slots), LogPosition(), {"chat-a": 0}
@@ -172,16 +172,16 @@ def test_workers_and_pattern_readers_get_the_same_runs_of_a_large_commit() -> No
     assert got == [(run.session, *run.bodies) for run in runs]
 
 
-@pytest.mark.parametrize("group_bytes", [1, 200, 10_000])
+@pytest.mark.parametrize("key_bytes", [excerpts.GROUP_BYTES, excerpts.GROUP_BYTES // 5, 3])
 @pytest.mark.parametrize(("pattern", "size_bytes"), [("a*", 1 << 20), ("a*", 600), ("a1*", 1 << 20), ("*", 1 << 20)])
-def test_a_group_of_blocks_gives_the_rows_of_each(group_bytes, pattern, size_bytes, monkeypatch):
-    monkeypatch.setattr(excerpts, "GROUP_BYTES", group_bytes)
+def test_a_group_of_blocks_gives_the_rows_of_each(key_bytes, pattern, size_bytes):
+    """The keys, which no page has, decide whether a group has one block, some or all."""
     names = [["a1", "a2"], ["a1", "a1"], ["a3"], ["a1\0a", "b"], ["a2", "a1", "a2"], ["a1", "c\0a1"]]
     numbered = iter(range(99))
     rows = [[(name, next(numbered)) for name in own] for own in names]
     blocks = [
         wire.Batch(
-            own, "ann", "/", 1, [k for _, k in pairs], 5, 5, [b"%d" % k for _, k in pairs], ["key"] * len(own)
+            own, "ann", "/", 1, [k for _, k in pairs], 5, 5, [b"%d" % k for _, k in pairs], ["k" * key_bytes] * len(own)
         ).shortest()
         for own, pairs in zip(names, rows, strict=True)
     ]

@@ -208,8 +208,9 @@ def test_a_malformed_run_among_many_is_refused(field, value):
         log.index()
 
 
-@pytest.mark.parametrize("sessions", [5, 1200], ids=["rooms", "orders"])
-def test_indexing_and_flushing_need_fewer_python_calls_and_objects_than_there_are_runs(sessions):
+@pytest.mark.parametrize(("sessions", "calls_max"), [(5, 3500), (1200, 2000)], ids=["rooms", "orders"])
+def test_indexing_and_flushing_need_fewer_python_calls_and_objects_than_there_are_runs(sessions, calls_max):
+    """Each block and each bundle takes some calls. A long session has more, for the streams in each of its bundles."""
     log, heads, rng = Log([]), Counter(), random.Random(1)
     for _ in range(2):
         records = []
@@ -219,14 +220,14 @@ def test_indexing_and_flushing_need_fewer_python_calls_and_objects_than_there_ar
             records.append([RUN, name, f"user-{rng.randrange(20)}/{STREAM_IDS[0]}", n, heads[name], NOW_US, [0], [b""]])
         log.append(as_stored(records))
     keeper = IndexManager(None, "mark", log.crc_at, SMALL)
-    import numpy  # noqa: F401  # Its import is not to be counted.
+    import trilogue.actors.index.columns  # noqa: F401  # The index imports it on first use, which is not to be counted.
 
     objects = len(gc.get_objects())
     with cProfile.Profile() as profile:
         log.index(keeper)
         assert len(gc.get_objects()) - objects < 100
         keeper.tidy(FOR_EVER, rest=True)
-    assert sum(one.callcount for one in profile.getstats() if not isinstance(one.code, str)) < 4000  # The bundles take most.
+    assert sum(one.callcount for one in profile.getstats() if not isinstance(one.code, str)) < calls_max
     assert keeper.disk_index.database.total_changes < 400
 
 

@@ -1054,6 +1054,7 @@ class Client:
             self._outbox.window.is_on = False
             self._polled = []
         self._outbox.rights = lambda: routes.trust.rights
+        self._outbox.forget_names()
         links = Links(routes, self._outbox, self._tasks, self._tracker)
         self._deadlines.trouble = lambda: links.trouble
         self._parts = ClientParts(links, self._outbox, self._file, self._sender, self._tasks, self._owner)

@@ -6,6 +6,7 @@
 # ruff: noqa: F403
 
 from trilogue.wire.batches import *
+from trilogue.wire.blocks import *
 from trilogue.wire.messages import *
 from trilogue.wire.pattern_pages import *
 from trilogue.wire.to_clients import *

@@ -1,4 +1,4 @@
-"""A batch: messages as columns, with one row for each message. Clients submit batches, logs store them, and readers get them.
+"""A batch: messages as columns, with one row for each message. Clients submit batches, and readers get them (``blocks``).
 
 All work on a batch is done column by column, so a message costs no Python call, whatever its session and its sender.
 A column whose items are all equal may be that one item, and a column of consecutive numbers (`ns`, `seqs`) may be the first.
@@ -18,7 +18,7 @@ from msgspec import Struct
 from msgspec.structs import astuple as _columns_of
 
 BATCH: Final = 19
-"""The kind of a batch among the records of a frame."""
+"""The first item of a packed batch."""
 ROW_OVERHEAD_BYTES: Final = 80
 """An upper bound on what a row takes in a frame, beyond its names, its key, its headers and its body."""
 
@@ -171,21 +171,22 @@ def concatenated[Same: Batch](batches: Sequence[Same]) -> Same:
         *map(_columns_of, batches), strict=True
     )
     return type(batches[0])(
-        _joined(sessions, sizes),
-        _joined(senders, sizes),
-        _joined(origins, sizes),
-        _joined_numbers(ns, sizes),
-        _joined_numbers(seqs, sizes),
-        _joined(stored_at_us, sizes),
-        _joined(sent_at_us, sizes),
-        _joined(bodies, sizes),
-        _joined(keys, sizes),
-        _joined([column or b"" for column in headers], sizes) or None,
-        *map(_joined, more, repeat(sizes)),
+        joined_column(sessions, sizes),
+        joined_column(senders, sizes),
+        joined_column(origins, sizes),
+        joined_numbers(ns, sizes),
+        joined_numbers(seqs, sizes),
+        joined_column(stored_at_us, sizes),
+        joined_column(sent_at_us, sizes),
+        joined_column(bodies, sizes),
+        joined_column(keys, sizes),
+        joined_column([column or b"" for column in headers], sizes) or None,
+        *map(joined_column, more, repeat(sizes)),
     )
 
 
-def _joined(columns: Sequence[Any], sizes: Iterable[int]) -> Any:
+def joined_column(columns: Sequence[Any], sizes: Iterable[int]) -> Any:
+    """Return one column for the same column of several batches, which have these numbers of rows."""
     if type(columns[0]) is not list and columns.count(columns[0]) == len(columns):
         return columns[0]
     joined: list[Any] = []
@@ -194,7 +195,8 @@ def _joined(columns: Sequence[Any], sizes: Iterable[int]) -> Any:
     return joined
 
 
-def _joined_numbers(columns: Sequence[Any], sizes: Sequence[int]) -> Any:
+def joined_numbers(columns: Sequence[Any], sizes: Sequence[int]) -> Any:
+    """Like `joined_column`, for `ns` and `seqs`."""
     if type(columns[0]) is not list and columns == (*accumulate(sizes[:-1], initial=columns[0]),):
         return columns[0]
     joined: list[int] = []

@@ -6,6 +6,7 @@ from typing import Annotated
 from msgspec import Meta, Raw, Struct
 
 from trilogue.wire.batches import ReaderBatch
+from trilogue.wire.blocks import Block
 from trilogue.wire.messages import Count, Ordinal
 
 type _LogPosition = tuple[Ordinal, Ordinal]
@@ -34,21 +35,21 @@ class PageChange(Struct, array_like=True, frozen=True, tag=2):
     stored_at_us: int
 
 
-class PageBlocks[Block](Struct, array_like=True, tag=3, gc=False):
+class PageBlocks[Stored](Struct, array_like=True, tag=3, gc=False):
     """Stored blocks that together stand for one batch."""
 
-    blocks: Annotated[list[Block], Meta(min_length=1)]
+    blocks: Annotated[list[Stored], Meta(min_length=1)]
 
 
 type PageEntry = tuple[int, int | list[int], ReaderBatch | RemovedMessages | PageChange]
 """The `LogPosition` before an item, and the item. If other messages lie between a batch's rows, each has its own `passed`."""
-type SentPageEntry = tuple[int, int | list[int], ReaderBatch | RemovedMessages | PageChange | PageBlocks[ReaderBatch]]
-type PatternPageFields = tuple[list[SentPageEntry], _LogPosition, _ChangePosition | None]
-"""The entries in the order of the log, and the position after them."""
+type SentPageEntry = tuple[int, int | list[int], ReaderBatch | RemovedMessages | PageChange | PageBlocks[Block]]
+type PatternPageFields = tuple[list[PageEntry], _LogPosition, _ChangePosition | None]
+"""A page from a feed: the entries in the order of the log, and the position after them."""
 
 
 class PackedPage(Struct, array_like=True):
-    """`PatternPageFields` whose entries are not decoded yet, so that a reader can first request the next page."""
+    """A page from a store. Each `SentPageEntry` is decoded later, so that a reader can first request the next page."""
 
     entries: Raw
     end: _LogPosition

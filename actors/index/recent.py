@@ -28,7 +28,7 @@ from trilogue.actors.protocol.invariants import violated
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
 from trilogue.actors.protocol.messages import Edit
 from trilogue.actors.protocol.timing.log_clock import Times
-from trilogue.wire import BATCH, Batch
+from trilogue.wire import BLOCK, Batch, Block, split_names
 
 # Memory per indexed item, measured with tracemalloc, using names of 20 and 40 characters.
 TRIM_BYTES = 200
@@ -43,19 +43,12 @@ type _IndexedRun = tuple[str, int, int, int, int, int, int, int, int, int, int]
 """session, sender, first_n, first_seq, stored_at_us, messages, and the record's offset, size and CRC, share_bytes, row"""
 
 
-class _Block(msgspec.Struct, array_like=True, tag=BATCH, gc=False):
-    """A `Batch` whose contents are not copied."""
+class _Block(Block, tag=BLOCK):
+    """A `Block` whose numbers must be positive, and whose times of sending are not decoded."""
 
-    sessions: str | list[str]
-    senders: str | list[str]
-    origins: str | list[str]
     ns: _Positive | list[_Positive]
     seqs: _Positive | list[_Positive]
-    stored_at_us: int | list[int]
-    sent_at_us: Raw
-    bodies: Annotated[list[Raw], Meta(min_length=1)]
-    keys: list[str | None] | None = None
-    headers: list[Raw] | None = None
+    sent_at_us: Raw  # type: ignore[assignment]
 
 
 class _WholeRun(msgspec.Struct, array_like=True, tag=record_format.RUN, gc=False):
@@ -208,15 +201,17 @@ class Recent:
 
     def _take_block(self, block: _Block, offset: int, size: int, crc: int) -> Iterable[_IndexedRun]:
         """Note a block's keys, streams and time, and return its runs."""
-        sessions, senders, origins, ns, seqs, times_us, _, bodies, keys, headers = columns = msgspec.structs.astuple(block)
-        rows = len(bodies)
-        if list not in map(type, columns[:6]):  # One run, such as a lone send.
+        block.check()
+        sessions, senders, origins, ns, seqs, times_us, _, sizes, _, keys, headers, _ = msgspec.structs.astuple(block)
+        rows = len(sizes)
+        columns: tuple[Any, ...] = split_names(sessions), split_names(senders), split_names(origins), ns, seqs, times_us
+        if list not in map(type, columns):  # One run, such as a lone send.
             sender = self._note_run(sessions, senders + origins, ns + rows - 1, times_us)
             if keys:
                 self.sessions.add_keys(zip(repeat(sessions), keys, count(seqs), repeat(times_us)))
             return [(sessions, sender, ns, seqs, times_us, rows, offset, size, crc, size, 0 if headers else NO_HEADERS)]
-        batch = Batch(*columns)
-        batch.check()
+        sessions, senders, origins, *_ = columns
+        batch = Batch(sessions, senders, origins, ns, seqs, times_us, 0, sizes)  # Only the number of its bodies matters.
         time_us = times_us if isinstance(times_us, int) else max(times_us)
         sessions, times_us, ns, seqs = batch.listed(sessions), batch.listed(times_us), batch.numbers(ns), batch.numbers(seqs)
         self.last_stored_at_us = max(self.last_stored_at_us, time_us)
@@ -236,7 +231,7 @@ class Recent:
             positions: Sequence[int] = [self.sessions.add_sender(senders + origins)] * rows
         else:
             positions = self.sessions.add_senders(batch.listed(senders), batch.listed(origins))
-        contents = [*map(len, bodies)] if not headers else [*map(add, map(len, bodies), map(len, headers))]
+        contents = [*map(add, sizes, headers)] if headers else sizes
         shares: Iterable[int] = map(add, contents, repeat((size - sum(contents)) // rows))
         firsts: tuple[Any, ...] = sessions, positions, ns, seqs, times_us
         messages: Iterable[int] = repeat(1)

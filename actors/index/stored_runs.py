@@ -5,6 +5,7 @@ once. A kept record is never outdated, because compaction removes only what the 
 """
 
 from collections import OrderedDict
+from io import BytesIO
 from typing import Any, Final
 
 import msgspec
@@ -13,39 +14,40 @@ from msgspec import Raw
 from trilogue.actors.index.entries import NO_HEADERS, ReadRecord, RecordLocation
 from trilogue.actors.index.rows import DiskIndexDamaged
 from trilogue.actors.protocol.format.records import FIRST_N, KEYED, RUN, SESSION, THINNED, items_in
-from trilogue.wire import BATCH
+from trilogue.wire import BLOCK, Block
 
 RUN_BYTES_MIN: Final = 8 * 1024
 """Decoding a smaller run costs less than the request for it."""
 DECODED_ROW_BYTES: Final = 160
 
 
-class _Contents(msgspec.Struct, array_like=True, tag=BATCH, gc=False):
-    """The columns of a block that an entry lacks. The others are skipped."""
+class _Contents(Block, tag=BLOCK):
+    """A block, in which the columns that an entry has are not decoded."""
 
-    sessions: Raw
-    senders: Raw
-    origins: Raw
-    ns: Raw
-    seqs: Raw
-    stored_at_us: Raw
-    sent_at_us: int | list[int]
-    bodies: list[bytes]
-    keys: list[str | None] | None = None
-    headers: list[bytes] | None = None
+    sessions: Raw  # type: ignore[assignment]
+    senders: Raw  # type: ignore[assignment]
+    origins: Raw  # type: ignore[assignment]
+    ns: Raw  # type: ignore[assignment]
+    seqs: Raw  # type: ignore[assignment]
+    stored_at_us: Raw  # type: ignore[assignment]
 
     def run_at(self, session: str, location: RecordLocation) -> list[Any] | None:
         first_seq, first_n, _, _, _, _, sender_id, messages, _, row, stored_at_us = location
-        own = slice(messages) if row == NO_HEADERS else slice(row, row + messages)
-        if len(bodies := self.bodies[own]) != messages or session.encode() not in bytes(self.sessions):
+        own = slice(0, messages) if row == NO_HEADERS else slice(row, row + messages)
+        if own.stop > len(self.body_sizes) or session.encode() not in bytes(self.sessions):
             return None
         sent_at_us = [self.sent_at_us] * messages if isinstance(self.sent_at_us, int) else self.sent_at_us[own]
-        run = [RUN, session, sender_id, first_n, first_seq, stored_at_us, sent_at_us, bodies]
+        run = [RUN, session, sender_id, first_n, first_seq, stored_at_us, sent_at_us, _cut(self.bodies, self.body_sizes, own)]
         if self.keys and any(keys := self.keys[own]):
             run = [KEYED, *run[SESSION:], keys]
-        if self.headers and any(headers := self.headers[own]):
-            run.append(headers)
+        if self.header_sizes and any(self.header_sizes[own]):
+            run.append(_cut(self.headers, self.header_sizes, own))
         return run
+
+
+def _cut(joined: memoryview, sizes: list[int], rows: slice) -> list[bytes]:
+    start, own = sum(sizes[: rows.start]), sizes[rows]
+    return [*map(BytesIO(joined[start : start + sum(own)]).read, own)]
 
 
 _decode_block: Final = msgspec.msgpack.Decoder(_Contents).decode
@@ -72,13 +74,13 @@ class StoredRuns:
             found, _ = kept
         else:
             record = read(session, location)
-            found = _decode_block(record) if record[1] == BATCH else items_in(_decode(record))
+            found = _decode_block(record) if record[1] == BLOCK else items_in(_decode(record))
             if isinstance(found, _Contents):  # It also holds the record's bytes.
-                size_bytes = 2 * len(record) + DECODED_ROW_BYTES * len(found.bodies)
+                size_bytes = len(record) + DECODED_ROW_BYTES * len(found)
             else:
                 size_bytes = len(record) + DECODED_ROW_BYTES * max(len(found), location.messages)
             is_shared = location.share_bytes < location.size
-            if record[1] in (BATCH, THINNED) if is_shared else is_part and size_bytes >= RUN_BYTES_MIN:
+            if record[1] in (BLOCK, THINNED) if is_shared else is_part and size_bytes >= RUN_BYTES_MIN:
                 self._keep(key, found, size_bytes)
         if isinstance(found, _Contents):
             item = found.run_at(session, location)

@@ -42,12 +42,10 @@ class Globs(NamedTuple):
     is_costly: bool
     prefixes: tuple[str, ...] = ()  # Some of the texts with which only matching names begin.
 
-    def share_prefix(self, names: Sequence[str]) -> bool:
-        """Return True only if all names match. This finds a common prefix, in a tenth of the time that `matches` takes."""
-        if (prefix := next(filter(names[0].startswith, self.prefixes), None)) is None:
-            return False
-        joined = "\0".join(names)
-        return joined.count("\0") == len(names) - 1 == joined.count(f"\0{prefix}")
+    def share_prefix(self, names: str) -> bool:
+        """Return True only if all these names, which have a NUL between each two, match. This finds a common prefix."""
+        prefix = next(filter(names.startswith, self.prefixes), None)
+        return prefix is not None and names.count("\0") == names.count(f"\0{prefix}")
 
 
 def matcher(patterns: tuple[str, ...]) -> Predicate:

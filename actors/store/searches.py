@@ -29,7 +29,7 @@ from trilogue.actors.protocol.format.compacted_frame import holds_only_watermark
 from trilogue.actors.protocol.format.records import ALIAS, BODIES, CLEARED, EDIT, FOLD, GONE, KEYED, KIND, RUN, SKIP, TRIM
 from trilogue.actors.protocol.ids import RESERVED
 from trilogue.actors.store.frame_positions import FramePositions
-from trilogue.wire import BATCH
+from trilogue.wire import BATCH, BLOCK, split_names
 
 SESSION_BYTES_MAX: Final = 64 * 1024
 """A session that lacks more than this is left to the pages."""
@@ -39,7 +39,7 @@ STEP_S: Final = 0.025
 type _Wanted = tuple[int, str, RecordLocation]
 """A record, after its session's number in the request and its name."""
 _OF_SESSIONS: Final = frozenset(
-    {BATCH, records.THINNED, RUN, KEYED, SKIP, ALIAS, GONE, TRIM, records.REVISED, CLEARED, EDIT, FOLD}
+    {BLOCK, BATCH, records.THINNED, RUN, KEYED, SKIP, ALIAS, GONE, TRIM, records.REVISED, CLEARED, EDIT, FOLD}
 )
 IDLE_FRAMES_MAX: Final = 256
 """How many frames of watermarks the search steps back over. It must exceed 68: each of 34 rules may log one, in two frames."""
@@ -129,6 +129,8 @@ def sessions_in(frame: bytes) -> set[str]:
 
 def _names_in(head: _RecordHead) -> list[str]:
     sessions = head.sessions[1] if head.kind == records.THINNED else head.sessions
+    if head.kind == BLOCK:
+        sessions = split_names(sessions)
     return [sessions] if isinstance(sessions, str) else sessions
 
 

@@ -7,7 +7,9 @@ is treated like that of a `post`.
 
 from collections import Counter
 from collections.abc import Iterator, Sequence
-from itertools import repeat
+from itertools import chain, compress, count, repeat
+from operator import or_
+from sys import getrefcount
 from typing import Any, NamedTuple, Protocol, overload
 
 from trilogue.actors.protocol.errors import PostsFailed, TrilogueError
@@ -40,7 +42,7 @@ class StoredMessages:
         sessions: list[str],
         seqs: list[int],
         senders: list[str],
-        ns: list[int],
+        ns: Sequence[int],
         details: tuple[str, int, int, int],
     ) -> None:
         self._tickets = tickets
@@ -64,14 +66,14 @@ class StoredMessages:
             if sum(messages for _, messages in posts) == len(owners):
                 return
             owners = [None if type(owner) is BulkPost else owner for owner in owners]
-        owners.reverse()
-        for ack in self._acks():
-            waiter = owners.pop()  # A future that nobody holds is freed at once, which spares garbage collections.
+        columns: Sequence[Any] = self._columns
+        if len(rows := _observed(owners)) < len(owners):
+            owners, *columns = ([*map(column.__getitem__, rows)] for column in (owners, *columns))
+        for waiter, ack in zip(owners, self._acks(*columns) if rows else (), strict=True):
             if waiter is not None and not waiter.done():
                 waiter.set_result(ack)
 
-    def _acks(self) -> Iterator[Ack]:
-        sessions, seqs, senders, ns = self._columns
+    def _acks(self, sessions: list[str], seqs: list[int], senders: list[str], ns: Sequence[int]) -> Iterator[Ack]:
         origin, copies, epoch, machines = self._details
         is_shared = senders[0] == senders[-1] and senders.count(senders[0]) == len(senders)
         sender_ids = repeat(senders[0] + origin) if is_shared else map(str.__add__, senders, repeat(origin))
@@ -80,10 +82,22 @@ class StoredMessages:
 
     def fill(self, acks: list[Any], first_ticket: int) -> None:
         """Put the acks of one call's messages at their positions."""
-        known = self._by_ticket = self._by_ticket or dict(zip(self._tickets, self._acks(), strict=True))
+        known = self._by_ticket = self._by_ticket or dict(zip(self._tickets, self._acks(*self._columns), strict=True))
         tickets = range(first_ticket, first_ticket + len(acks))
         for ticket in filter(tickets.__contains__, known) if len(known) < len(tickets) else filter(known.__contains__, tickets):
             acks[ticket - first_ticket] = known[ticket]
+
+
+def _observed(waiters: list[Any]) -> Sequence[int]:
+    """Return the positions of the waiters, except for futures that have no callback, and that only this list holds.
+
+    Most programs drop the futures of their posts. Nobody can see such a future's ack, which costs a sixth of a `post`.
+    """
+    *references, unheld = map(getrefcount, chain(waiters, [object()]))
+    if unheld not in references:
+        return range(len(waiters))
+    callbacks = map(getattr, waiters, repeat("_callbacks"), repeat(True))
+    return [*compress(count(), map(or_, map(unheld.__ne__, references), map(bool, callbacks)))]
 
 
 class PostedAcks(Sequence[Ack]):

@@ -314,7 +314,7 @@ class FileOutbox(Outbox):
         secrets: str | list[str] = parts[0][0].secret
         if len(parts) > 1:
             secrets = [*chain.from_iterable(repeat(stream.secret, len(own.ns)) for stream, own in parts)]
-            if columns.ns != sorted(columns.ns):
+            if [*columns.ns] != sorted(columns.ns):
                 order = sorted(range(len(secrets)), key=columns.ns.__getitem__)
                 columns, secrets = columns.take(order), [*map(secrets.__getitem__, order)]
         batch.size_bytes = sum(columns.sizes)

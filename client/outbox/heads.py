@@ -47,6 +47,9 @@ class Heads:
 
     def note_all(self, sessions: list[str], seqs: list[int]) -> None:
         """Like `note`, for each pair. A session's seqs must ascend."""
+        if len(seqs) == 1:
+            self.note(sessions[0], seqs[0])
+            return
         heads = dict(zip(sessions, seqs, strict=True))
         if len(heads) < DEFERRED_SESSIONS_MIN:
             self._note_each(heads)

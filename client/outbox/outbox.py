@@ -156,7 +156,6 @@ class Outbox:
             or type(name) is not str
             or not (0 < len(session) <= _SHORT_CHARACTERS_MAX and session[0] != ids.RESERVED[0] and session.isprintable())
             or not (sender is None or (0 < len(name) <= _SHORT_CHARACTERS_MAX and name.isprintable()))
-            or self.rights() is not None
         ):
             try:
                 name = self._senders.get(sender)
@@ -308,14 +307,15 @@ class Outbox:
         self, session: str, sender: str | None, name: str | None, flow: PartitionFlow | None
     ) -> tuple[str, str, PartitionFlow]:
         """Check the names of which `enqueue` has found no cached `name` or `flow`, and cache them."""
-        if self.refusal is not None or self._has_stopped or self.rights() is not None:
+        is_restricted = self.rights() is not None
+        if self.refusal is not None or self._has_stopped or is_restricted:
             self._check_usable(session, sender)
         if flow is None:
             session = ids.check_writable(session)
             if len(self._flows_by_session) >= self.limits.lanes_max:
                 self._flows_by_session.clear()
             flow = self._flows_by_session[session] = self.flow_of(session)
-            self._only_flow = None if self._is_divided else flow
+            self._only_flow = None if self._is_divided or is_restricted else flow
         if name is None:
             name = self.name(sender)
             if len(self._senders) >= self.limits.lanes_max:
@@ -472,7 +472,8 @@ class Outbox:
             self.settled(columns.ns)
             details = stream.origin, acked.copies, acked.epoch, acked.machines
             StoredMessages(columns.tickets, columns.sessions, seqs, columns.senders, columns.ns, details).report(columns.owners)
-            self._progressed()
+            if self._flushes or self.drains.waiting:
+                self._progressed()
 
     def _settle_each(self, flow: PartitionFlow, stream: Stream, parcel: Parcel, acked: wire.Acked) -> None:
         notes = {note.row: note for note in acked.notes}

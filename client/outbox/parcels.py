@@ -4,9 +4,9 @@
     an open row  ──▶    in a `Parcel`, with a number  ──▶  a SUBMIT  ──▶    stored, skipped or refused
 
 A message has two counters. Its *ticket* counts the program's messages in the order of its calls. Its *number* (n) is its name
-in the system, together with its `Stream`, and is given when it is sealed. Sealing sorts by session, so the two differ, but they
-have the same order within a session. All streams of an outbox share one counter of numbers, so numbers also order the parcels
-of different streams, and a message keeps its number if it has to change its stream.
+in the system, together with its `Stream`, and is given when it is sealed. Sealing may sort by session, so the two differ, but
+they have the same order within a session. All streams of an outbox share one counter of numbers, so numbers also order the
+parcels of different streams, and a message keeps its number if it has to change its stream.
 """
 
 from bisect import bisect_left, bisect_right
@@ -24,12 +24,15 @@ MESSAGE_OVERHEAD_BYTES: Final = 16
 """What a message takes of the outbox's limit, beyond its body, its headers and its key."""
 ROW_BYTES: Final = 160
 """An estimate of what a message takes in a submission, beyond those three."""
+DISTINCT_SHARE: Final = 7 / 8
+"""If the number of sessions is at least this share of the number of rows, sorting would bring few messages together."""
 
 type Fields = list[Any]
 """Open rows as one flat list. Each has the fields of `PendingMessage` but the last. An object for each row would cost more in
 garbage collections than all other work on it."""
 WIDTH: Final = 9
 TICKET, SESSION, SIZE, OWNER = 0, 1, 7, 8
+_new = tuple.__new__
 
 
 class PendingMessage(NamedTuple):
@@ -64,7 +67,7 @@ class SealedRows(NamedTuple):
     headers: list[bytes]
     sizes: list[int]
     owners: list[Any]
-    ns: list[int]
+    ns: Sequence[int]  # Usually a range.
 
     def part(self, start: int, stop: int | None = None) -> SealedRows:
         """Return the rows of a slice."""
@@ -93,7 +96,8 @@ class SealedRows(NamedTuple):
         if len(ns) == 1 and type(origins) is str:
             keys_or_none, headers_or_none = keys if keys[0] else None, headers if headers[0] else None
             return Batch(sessions[0], senders[0], origins, ns[0], 0, 0, times[0], bodies, keys_or_none, headers_or_none)
-        return Batch(sessions, senders, origins, ns, 0, 0, times, bodies, keys, headers).shortest()
+        numbers = ns[0] if isinstance(ns, range) else [*ns]
+        return Batch(sessions, senders, origins, numbers, 0, 0, times, bodies, keys, headers).shortest()
 
 
 def messages_in(fields: Fields) -> list[PendingMessage]:
@@ -114,11 +118,13 @@ def end_of(fields: Fields, ticket: float) -> int:
 def sealed(fields: Fields, first_n: int) -> SealedRows:
     """Sort open rows by session, which makes a session's messages neighbours in the log, and number them."""
     if len(fields) == WIDTH:
-        return SealedRows._make([[field] for field in (*fields, first_n)])
-    sessions = fields[SESSION::WIDTH]
-    in_order = itemgetter(*sorted(range(len(sessions)), key=sessions.__getitem__))
-    columns = ([*in_order(fields[at::WIDTH])] for at in range(WIDTH))
-    return SealedRows._make([*columns, [*range(first_n, first_n + len(sessions))]])
+        return _new(SealedRows, [[field] for field in (*fields, first_n)])
+    columns = [fields[at::WIDTH] for at in range(WIDTH)]
+    rows = len(sessions := columns[SESSION])
+    if 1 < len({*sessions}) < DISTINCT_SHARE * rows:
+        in_order = itemgetter(*sorted(range(rows), key=sessions.__getitem__))
+        columns = [one if one[0] is one[-1] and one.count(one[0]) == rows else [*in_order(one)] for one in columns]
+    return _new(SealedRows, (*columns, range(first_n, first_n + rows)))
 
 
 def joined(parts: Sequence[SealedRows]) -> SealedRows:

@@ -571,7 +571,8 @@ class PartitionFlow:
             self.response_time.note(took_s)
         if outbox.window.is_on:
             outbox.window.responded(now, took_s, is_limiting=any(flow.waiting for flow in outbox.flows.values()))
-        self.pacer.responded(messages, has_waiting=self.waiting, is_outbox_empty=not outbox.messages)
+        is_empty = not outbox.messages
+        self.pacer.responded(messages, has_waiting=not is_empty and self.waiting, is_outbox_empty=is_empty)
 
     def refused(self, now: float, refused: wire.Refused) -> bool:
         """Handle a refusal. Return True if the partition has moved and must be looked up."""

@@ -11,7 +11,7 @@ from msgspec.structs import astuple
 
 from trilogue.actors.protocol.format.records import ERASED
 from trilogue.client.pages.packed_maps import map_column
-from trilogue.wire import ReaderBatch
+from trilogue.wire import NAME_SEPARATOR, Block, split_names
 
 _NAME: Final = pa.dictionary(pa.int32(), pa.string())
 _TIME: Final = pa.timestamp("us", tz="UTC")
@@ -38,21 +38,25 @@ _POOL: Final = pa.system_memory_pool()
 """It reuses what the program has freed. Arrow's default pool takes fresh huge pages, which the kernel must first clear."""
 
 
-def table_of(batches: Sequence[ReaderBatch]) -> pa.Table:
-    """Implement `MessagePage.table`. An item that a batch's rows share is converted once, and repeated by Arrow or NumPy."""
-    sessions, senders, origins, ns, seqs, stored_at_us, sent_at_us, bodies, _, headers, edits = zip(
-        *map(astuple, batches), strict=True
+def table_of(blocks: Sequence[Block], edits: Sequence[int | list[int]]) -> pa.Table:
+    """Implement `MessagePage.table`. `edits` has each block's `ReaderBatch.edits`. No name or body becomes a Python object."""
+    sessions, senders, origins, ns, seqs, stored_at_us, sent_at_us, body_sizes, bodies, _, header_sizes, headers = zip(
+        *map(astuple, blocks), strict=True
     )
-    sizes = [*map(len, bodies)]
-    owners = np.repeat(np.arange(len(sizes)), sizes)  # For each row, the number of its batch.
-    ranks = np.arange(rows := len(owners)) - (np.cumsum(sizes) - sizes)[owners]  # And its number within that batch.
+    sizes = [*map(len, body_sizes)]
+    owners = np.repeat(np.arange(len(sizes)), sizes)  # For each row, the number of its block.
+    ranks = np.arange(rows := len(owners)) - (np.cumsum(sizes) - sizes)[owners]  # And its number within that block.
 
     def texts(parts: Sequence[Any]) -> pa.Array:
         if _is_one_text(parts):
             return pa.repeat(parts[0], rows, memory_pool=_POOL)
         if list in map(type, parts):
-            return pa.array(_listed(parts, sizes), pa.string(), memory_pool=_POOL)
-        return pc.take(pa.array(parts, pa.string()), owners, memory_pool=_POOL)
+            return pa.array(_listed([*map(split_names, parts)], sizes), pa.string(), memory_pool=_POOL)
+        each = [
+            part if NAME_SEPARATOR in part else NAME_SEPARATOR.join([part] * size)
+            for part, size in zip(parts, sizes, strict=True)
+        ]
+        return _split_texts(NAME_SEPARATOR.join(each))
 
     def numbers(parts: Sequence[Any], *, counts_up: bool = False) -> Any:
         if list not in map(type, parts):
@@ -73,14 +77,14 @@ def table_of(batches: Sequence[ReaderBatch]) -> pa.Table:
         numbers(ns, counts_up=True),
         pa.array(numbers(sent_at_us), _TIME),
         pa.array(numbers(stored_at_us), _TIME),
-        _binaries(_listed(bodies, sizes), numbers(edits) != ERASED if any(edits) else None),
-        headers_column(rows, _listed([part or b"" for part in headers], sizes) if any(headers) else ()),
+        _binaries(bodies, numbers(body_sizes), numbers(edits) != ERASED if any(edits) else None),
+        map_column(headers, numbers([part or 0 for part in header_sizes])) if any(header_sizes) else no_headers(rows),
     ]
     return pa.table(columns, schema=PLAIN_SCHEMA)
 
 
 def _is_one_text(parts: Sequence[Any]) -> bool:
-    return type(parts[0]) is str and parts.count(parts[0]) == len(parts)
+    return type(parts[0]) is str and NAME_SEPARATOR not in parts[0] and parts.count(parts[0]) == len(parts)
 
 
 def _listed(parts: Sequence[Any], sizes: Sequence[int]) -> list[Any]:
@@ -97,23 +101,25 @@ def _int64s(values: Sequence[int]) -> Any:
         return np.array([min(value, INT64_MAX) for value in values], np.int64)
 
 
-def _binaries(values: list[bytes], is_valid: Any) -> pa.Array:
-    """Unlike `pa.array`, this allocates the data once."""
-    offsets = pa.array(np.cumsum(np.frombuffer(struct.pack(f"8x{len(values)}q", *map(len, values)), np.int64))).cast(pa.int32())
+def _split_texts(text: str) -> pa.Array:
+    """Return the texts between the separators."""
+    return pc.split_pattern(pa.array([text]), NAME_SEPARATOR, memory_pool=_POOL).values
+
+
+def _binaries(parts: Sequence[memoryview], sizes: Any, is_valid: Any) -> pa.Array:
+    offsets = pa.array(np.concatenate(([0], np.cumsum(sizes)))).cast(pa.int32())
     validity = None if is_valid is None else pa.array(is_valid).buffers()[1]
-    return pa.Array.from_buffers(pa.binary(), len(values), [validity, offsets.buffers()[1], pa.py_buffer(b"".join(values))])
+    return pa.Array.from_buffers(pa.binary(), len(sizes), [validity, offsets.buffers()[1], pa.py_buffer(b"".join(parts))])
 
 
-def headers_column(rows: int, packed: Sequence[bytes] = ()) -> pa.Array:
-    """Return a column `headers`. `packed` has the packed headers of each row, or is empty if none has any."""
-    if not packed:
-        return pa.MapArray.from_arrays(np.zeros(rows + 1, np.int32), *[pa.array([], pa.string())] * 2)
-    return map_column(packed)
+def no_headers(rows: int) -> pa.Array:
+    """Return a column `headers` of messages that have none."""
+    return pa.MapArray.from_arrays(np.zeros(rows + 1, np.int32), *[pa.array([], pa.string())] * 2)
 
 
 def with_headers_column(rows: pa.Table) -> pa.Table:
     """Return the rows, with an empty column `headers` added if it is missing. An export may lack that column."""
-    return rows if "headers" in rows.column_names else rows.append_column("headers", headers_column(rows.num_rows))
+    return rows if "headers" in rows.column_names else rows.append_column("headers", no_headers(rows.num_rows))
 
 
 def joined_tables(tables: Sequence[pa.Table]) -> pa.Table:

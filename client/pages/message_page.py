@@ -1,13 +1,13 @@
 """The one way from batches to what a program reads: for histories, subscriptions, patterns, tables, exports and datasets."""
 
 from collections import deque
-from collections.abc import Sequence
-from itertools import count, repeat
+from collections.abc import Iterator, Sequence
+from itertools import count, groupby, repeat
 from typing import TYPE_CHECKING, Any, Final
 
 from trilogue.actors.protocol.format.records import EDIT_FORMS, EDITS
 from trilogue.actors.protocol.messages import Message, MessageWithHeaders, with_edit_form
-from trilogue.wire import ReaderBatch, concatenated
+from trilogue.wire import Block, ReaderBatch, concatenated, unpacked
 
 if TYPE_CHECKING:
     import pyarrow
@@ -17,18 +17,28 @@ _EDITS: Final = {0: "", **EDITS}
 _new: Any = tuple.__new__
 
 
+type Rows = ReaderBatch | Block
+
+
 class MessagePage:
-    """The messages of some batches, which must have passed `Batch.check`. Neither form takes a Python call for a message."""
+    """The messages of batches and blocks, which must have passed `check`. Neither form takes a Python call for a message."""
 
-    __slots__ = ("_batches",)
+    __slots__ = ("_parts",)
 
-    def __init__(self, batches: Sequence[ReaderBatch]) -> None:
-        self._batches = batches
+    def __init__(self, parts: Sequence[Rows]) -> None:
+        self._parts = parts
+
+    def _groups(self) -> Iterator[tuple[bool, list[Any]]]:
+        """Yield the adjacent parts of each class, and whether they are blocks."""
+        return ((kind is Block, [*parts]) for kind, parts in groupby(self._parts, type))
 
     def messages(self) -> list[Message]:
-        if not self._batches:
+        if not self._parts:
             return []
-        batch = concatenated(self._batches)
+        if len(self._parts) > 1 or isinstance(batch := self._parts[0], Block):
+            batch = concatenated(
+                [unpacked(parts) if are_blocks else concatenated(parts) for are_blocks, parts in self._groups()]
+            )
         sessions, senders, sender_ids, ns, seqs = batch.sessions, batch.senders, batch.sender_ids, batch.ns, batch.seqs
         sent_at_us, stored_at_us, headers, edits = batch.sent_at_us, batch.stored_at_us, batch.headers, batch.edits
         rows = zip(
@@ -62,4 +72,13 @@ class MessagePage:
         """Return a table with `PLAIN_SCHEMA`."""
         from trilogue.client.pages.columns import PLAIN_SCHEMA, table_of  # Arrow is slow to load.
 
-        return table_of(self._batches) if self._batches else PLAIN_SCHEMA.empty_table()
+        blocks: list[Block] = []
+        edits: list[int | list[int]] = []
+        for are_blocks, parts in self._groups():
+            if are_blocks:
+                blocks += parts
+                edits += [0] * len(parts)
+            else:
+                blocks.append(Block.of(batch := concatenated(parts)))
+                edits.append(batch.edits)
+        return table_of(blocks, edits) if blocks else PLAIN_SCHEMA.empty_table()

@@ -16,8 +16,8 @@ _WIDTHS[[0xD9, 0xDA, 0xDB, 0xDE, 0xDF]] = 1, 2, 4, 2, 4
 _HEAD_BYTES_MAX: Final = 5
 
 
-def map_column(packed: Sequence[bytes]) -> pa.MapArray:
-    """Return a map for each item. An empty item gives an empty map."""
+def map_column(packed: Sequence[memoryview], sizes: Any) -> pa.MapArray:
+    """Return a map for each of the items in these buffers, which have these sizes. An empty item gives an empty map."""
     data = b"".join([*packed, bytes(_HEAD_BYTES_MAX)])
     firsts = np.frombuffer(data, np.uint8)
     following = np.ndarray(len(data) - 4, ">u4", data, 1, (1,))  # For each byte, the next four as a number.
@@ -28,7 +28,6 @@ def map_column(packed: Sequence[bytes]) -> pa.MapArray:
         lengths = np.where(widths, following[at] >> (32 - 8 * widths), first & 0x1F) if widths.any() else first & 0x1F
         return lengths.astype(np.int64), at + 1 + widths
 
-    sizes = np.fromiter(map(len, packed), np.int64, len(packed))
     pairs, at = heads(np.cumsum(sizes) - sizes)
     ends = np.cumsum(np.concatenate(([0], pairs * (sizes > 0))))
     # Where each name and each value begins and ends. As offsets, they describe those texts and the heads between them.

@@ -1,7 +1,7 @@
 """Turns a pattern reader's page into the steps of its iteration, and those into messages or a table. Pure."""
 
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from itertools import repeat
 from typing import TYPE_CHECKING, Final, NamedTuple
 
@@ -10,10 +10,10 @@ from trilogue.actors.protocol.delivery.pattern_pages import LogPosition
 from trilogue.actors.protocol.errors import HistoryTrimmed
 from trilogue.actors.protocol.format.records import ERASED
 from trilogue.actors.protocol.messages import Message
-from trilogue.client.pages.message_page import MessagePage
+from trilogue.client.pages.message_page import MessagePage, Rows
 from trilogue.client.reading.cursors import Position
 from trilogue.client.reading.pattern_source import PatternPage
-from trilogue.wire import ReaderBatch, RemovedMessages
+from trilogue.wire import Block, PageBlocks, ReaderBatch, RemovedMessages, unpacked
 
 if TYPE_CHECKING:
     import pyarrow as pa
@@ -24,13 +24,9 @@ _ADVICE: Final = "catch this error, and continue with the same reader"
 
 
 class Stretch(NamedTuple):
-    """Rows of a batch, from the row `first` on, that follow the position `start`.
+    """Messages that follow the position `start`. `places` has the `LogPosition.passed` before each."""
 
-    `places` has the `LogPosition.passed` before each.
-    """
-
-    batch: ReaderBatch
-    first: int
+    parts: Sequence[Rows]
     start: Position
     places: Sequence[int]
 
@@ -38,8 +34,7 @@ class Stretch(NamedTuple):
         """Return a step for each message. The last one moves to `end`."""
         frame, _, *changes = self.start
         positions = [*zip(repeat(frame), self.places[1:], *map(repeat, changes)), end]
-        rows = self.batch.part(self.first, self.first + len(self.places))
-        return [*zip(repeat(lane), positions, MessagePage([rows]).messages())]
+        return [*zip(repeat(lane), positions, MessagePage(self.parts).messages())]
 
 
 type Step = tuple[int, Position, Stretch | Message | HistoryTrimmed | None]
@@ -56,11 +51,12 @@ def steps_of(lane: int, page: PatternPage) -> list[Step]:
     steps: list[Step] = []
     changes = page.changes.at() if page.changes is not None else ()
     for frame, passed, item in page.entries:
-        if isinstance(item, ReaderBatch):
-            places, start = item.numbers(passed), (frame, 0, *changes)
-            for first in range(0, len(places), BATCH_MESSAGES):
-                own = places[first : first + BATCH_MESSAGES]
-                steps.append((lane, (frame, own[-1] + 1, *changes), Stretch(item, first, start, own)))
+        if isinstance(item, ReaderBatch | PageBlocks):
+            first = 0
+            for parts, stop in _in_stretches(item):
+                places = range(passed + first, passed + stop) if isinstance(passed, int) else passed[first:stop]
+                steps.append((lane, (frame, places[-1] + 1, *changes), Stretch(parts, (frame, 0, *changes), places)))
+                first = stop
             continue
         assert isinstance(passed, int)
         if isinstance(item, RemovedMessages):
@@ -70,10 +66,30 @@ def steps_of(lane: int, page: PatternPage) -> list[Step]:
         if isinstance(item.item, RemovedMessages):
             _add_gap(steps, lane, position, item.item)
         else:
-            steps.append((lane, position, Stretch(item.item, 0, position, [passed])))
+            steps.append((lane, position, Stretch([item.item], position, [passed])))
     # The last step also moves to the end of the page.
     steps[-1:] = [(lane, position_of(page.end, page.changes), steps[-1][-1] if steps else None)]
     return steps
+
+
+def _in_stretches(item: ReaderBatch | PageBlocks[Block]) -> Iterator[tuple[Sequence[Rows], int]]:
+    """Yield the parts of each stretch, and the number of rows up to its end."""
+    parts: list[Rows] = []
+    start = stop = 0
+    for part in item.blocks if isinstance(item, PageBlocks) else [item]:
+        if parts and stop - start + len(part) > BATCH_MESSAGES:
+            yield parts, stop
+            parts, start = [], stop
+        if len(part) > BATCH_MESSAGES:
+            batch = part if isinstance(part, ReaderBatch) else unpacked([part])
+            for first in range(0, len(batch), BATCH_MESSAGES):
+                yield [batch.part(first, first + BATCH_MESSAGES)], stop + min(first + BATCH_MESSAGES, len(batch))
+            start += len(part)
+        else:
+            parts.append(part)
+        stop += len(part)
+    if parts:
+        yield parts, stop
 
 
 def _add_gap(steps: list[Step], lane: int, position: Position, gap: RemovedMessages) -> None:
@@ -89,15 +105,14 @@ type Convert[Result] = Callable[[Sequence[Step]], tuple[Result, int]]
 """Takes steps, the last one first. Returns some of the messages before the next gap, and the number of their steps."""
 
 
-def _next_items(steps: Sequence[Step], enough: float) -> tuple[list[Message], list[ReaderBatch], int]:
-    """Return what remains of a stretch that has become single steps, the batches after it, and the number of their steps."""
+def _next_items(steps: Sequence[Step], enough: float) -> tuple[list[Message], list[Rows], int]:
+    """Return what remains of a stretch that has become single steps, the rows after it, and the number of their steps."""
     messages: list[Message] = []
-    parts: list[tuple[ReaderBatch, int, int]] = []
+    parts: list[Rows] = []
     stretches = 0
     for _, _, item in reversed(steps):
         if isinstance(item, Stretch):
-            first = parts.pop()[1] if parts and item.first else item.first  # A batch's stretches are joined again.
-            parts.append((item.batch, first, item.first + len(item.places)))
+            parts += item.parts
             stretches += 1
             if (enough := enough - len(item.places)) <= 0:
                 break
@@ -105,7 +120,7 @@ def _next_items(steps: Sequence[Step], enough: float) -> tuple[list[Message], li
             messages.append(item)
         else:
             break
-    return messages, [batch.part(first, stop) for batch, first, stop in parts], len(messages) + stretches
+    return messages, parts, len(messages) + stretches
 
 
 def messages_in(steps: Sequence[Step]) -> tuple[list[Message], int]:

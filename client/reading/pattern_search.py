@@ -50,7 +50,7 @@ async def _last_messages(source: PatternSource, last: int, count: int) -> list[M
         window = deque[Message](maxlen=count - len(found))
         above = max(expired, last - frames)
         async for page in source.stored(LogSpan(LogPosition(above), last)):
-            window += MessagePage([item for *_, item in page.entries if isinstance(item, ReaderBatch)]).messages()
+            window += MessagePage([item for *_, item in page.unpacked_entries() if isinstance(item, ReaderBatch)]).messages()
         found = [*window, *found]
         last = above
         frames = min(2 * frames, WINDOW_FRAMES_MAX)

@@ -45,14 +45,21 @@ class PatternPage(NamedTuple):
     `end` is the position after the page, and `mark` vouches for it. Only a reader of changes gets `changes`.
     """
 
-    entries: list[wire.PageEntry]
+    entries: Sequence[wire.SentPageEntry]
     end: LogPosition
     mark: Mark = NO_MARK
     changes: ChangePosition | None = None
 
+    def unpacked_entries(self) -> list[wire.PageEntry]:
+        """Return the entries, with a batch in place of each group of blocks."""
+        return [
+            (frame, passed, wire.unpacked(item.blocks) if isinstance(item, wire.PageBlocks) else item)
+            for frame, passed, item in self.entries
+        ]
+
     def outline(self) -> Iterator[EntryOutline]:
         """Yield each message, gap and change."""
-        for frame, passed, entry in self.entries:
+        for frame, passed, entry in self.unpacked_entries():
             item = entry.item if isinstance(entry, wire.PageChange) else entry
             rows: Iterable[tuple[int, str, int, int]]
             if isinstance(item, wire.RemovedMessages):
@@ -118,20 +125,16 @@ def check_patterns(patterns: object) -> list[str]:
     return listed
 
 
-def _page_of(response: wire.PatternPageFields) -> PatternPage:
-    sent, end, changes = response
-    entries: list[wire.PageEntry] = []
+def _page_of(response: tuple[Sequence[wire.SentPageEntry], Any, Any]) -> PatternPage:
+    entries, end, changes = response
     try:
-        for frame, passed, entry in sent:
-            if isinstance(entry, wire.PageBlocks):
-                for block in entry.blocks:
-                    block.check()
-                entry = wire.concatenated(entry.blocks)
-            elif isinstance(item := entry.item if isinstance(entry, wire.PageChange) else entry, wire.ReaderBatch):
-                item.check()
-            if not isinstance(passed, int) and not (isinstance(entry, wire.ReaderBatch) and len(passed) == len(entry)):
+        for _, passed, entry in entries:
+            item = entry.item if isinstance(entry, wire.PageChange) else entry
+            parts = item.blocks if isinstance(item, wire.PageBlocks) else [item] if isinstance(item, wire.ReaderBatch) else []
+            for part in parts:
+                part.check()
+            if not isinstance(passed, int) and (item is not entry or not parts or len(passed) != sum(map(len, parts))):
                 raise ValueError("a batch needs a place for each row")
-            entries.append((frame, passed, entry))
     except ValueError as error:
         raise ProtocolError(f"a page of a pattern is malformed: {error}") from None
     return PatternPage(entries, LogPosition(*end), NO_MARK, changes and ChangePosition(*changes))

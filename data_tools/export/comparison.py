@@ -28,7 +28,7 @@ from trilogue.actors.protocol.format.grants import common_part
 from trilogue.actors.protocol.layout import Layout
 from trilogue.client.calls.call_column import calls_of
 from trilogue.client.client import parts_of
-from trilogue.client.pages.columns import SCHEMA, headers_column
+from trilogue.client.pages.columns import SCHEMA, no_headers
 from trilogue.client.pages.message_page import MessagePage
 from trilogue.client.parts import ClientParts
 from trilogue.client.reading.bulk import PartitionStores, SeqRange
@@ -364,7 +364,7 @@ def _with_export_schema(batch: pa.RecordBatch) -> pa.Table:
     """Cast a validated batch to the column types of `SCHEMA`. Raises `pyarrow.lib.ArrowException` if it is damaged."""
     columns = []
     for field in SCHEMA:
-        column = batch.column(field.name) if field.name in batch.schema.names else headers_column(batch.num_rows)
+        column = batch.column(field.name) if field.name in batch.schema.names else no_headers(batch.num_rows)
         if pa.types.is_dictionary(field.type) and column.type != field.type:
             if pa.types.is_dictionary(column.type):
                 column = column.dictionary_decode()

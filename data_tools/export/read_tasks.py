@@ -148,7 +148,8 @@ async def _entries(client: Client, part: SpanPart) -> AsyncIterator[list[PageEnt
         source = source_of(client, log, part.host or None)
         await source.span(LogPosition(span.last))  # This fails if a restore has shortened the log since the plan was made.
         async for page in source.stored(span):
-            yield page.entries if len(logs) == 1 else [one for entry in page.entries for one in _without_holes(entry)]
+            entries = page.unpacked_entries()
+            yield entries if len(logs) == 1 else [one for entry in entries for one in _without_holes(entry)]
 
     while True:
         layout = await parts_of(client).links.layout()

@@ -45,6 +45,7 @@ INSTRUMENTED = {
     ),
     "batches": (
         "wire.batches",
+        "wire.blocks",
         "actors.protocol.format.records",
         "actors.protocol.format.blocks",
         "actors.protocol.sequencing",

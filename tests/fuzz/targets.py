@@ -191,7 +191,9 @@ def batches(data: bytes) -> None:
     """Decode a frame's batches, which must keep their runs when stored again, and submit one twice, which stores it once."""
     with suppress(ProtocolError):
         runs = [item for item in unpack_items(b"\x91" + data) if isinstance(unpack_record(item), Run) and item[0] in (1, 6)]
-        if data[1:2] == bytes([wire.BATCH]) and all(0 < number < 1 << 62 for run in runs for number in run[3:5]):
+        if data[1:2] in (bytes([wire.BATCH]), bytes([wire.BLOCK])) and all(
+            0 < number < 1 << 62 for run in runs for number in run[3:5]
+        ):
             assert unpack_items(pack_records(as_stored(runs))) == runs
     try:
         submit = msgspec.msgpack.decode(b"\x96\x15\x01" + data + b"\xa1s\0\x90", type=wire.Submit)

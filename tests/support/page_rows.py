@@ -32,6 +32,14 @@ class Row(NamedTuple):
     first_available: int = 0
 
 
+def _columns(block):
+    """Return a block's columns as those of a batch."""
+    kind, sessions, *between, sizes, joined, keys, _, _ = block
+    names = sessions if isinstance(sessions, list) else sessions.split("\0")
+    bodies = [joined[sum(sizes[:k]) : sum(sizes[: k + 1])] for k in range(len(sizes))]
+    return kind, names[0] if len(names) == 1 else names, *between, bodies, keys
+
+
 def rows_of(entries):
     """Yield the messages and gaps of a page's entries, also those in changes."""
     for frame, passed, item in msgpack.unpackb(wire.encoder.encode(entries)):
@@ -41,7 +49,7 @@ def rows_of(entries):
             yield Row(frame, passed, session, first_seq, None, messages, first_available)
             continue
         places = iter(passed) if isinstance(passed, list) else count(passed)
-        for _, sessions, _, _, _, seqs, _, _, bodies, keys, *_ in fields[0] if kind == 3 else [[kind, *fields]]:
+        for _, sessions, _, _, _, seqs, _, _, bodies, keys, *_ in map(_columns, fields[0]) if kind == 3 else [[kind, *fields]]:
             assert keys is None
             for k, body in enumerate(bodies):
                 seq = seqs[k] if isinstance(seqs, list) else seqs + k

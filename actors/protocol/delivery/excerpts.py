@@ -36,7 +36,20 @@ from trilogue.actors.protocol.format.records import (
     unpack_records,
 )
 from trilogue.actors.protocol.ids import HIDDEN, slot_of
-from trilogue.wire import BATCH, ROW_OVERHEAD_BYTES, Batch, PageBlocks, ReaderBatch, concatenated
+from trilogue.wire import (
+    BATCH,
+    BLOCK,
+    NAME_SEPARATOR,
+    ROW_OVERHEAD_BYTES,
+    Batch,
+    Block,
+    JoinedNames,
+    PageBlocks,
+    ReaderBatch,
+    concatenated,
+    split_names,
+    unpacked,
+)
 
 MESSAGE_OVERHEAD_BYTES: Final = 128
 """What each message counts towards a page's size, besides its contents. A whole gap counts this once."""
@@ -53,54 +66,70 @@ _NIL: Final = Raw(msgpack.encode(None))
 cached_slot_of: Final = lru_cache(CACHED_SLOTS_MAX)(slot_of)
 
 
-class _PackedBatch(Struct, array_like=True, tag=BATCH, gc=False):
-    """A `Batch` whose columns are views of the packed bytes."""
+class _PackedBlock(Struct, array_like=True, tag=BLOCK, gc=False):
+    """A `Block` whose other columns are views of the packed bytes."""
 
-    sessions: Raw
+    sessions: JoinedNames
     senders: Raw
     origins: Raw
     ns: Raw
     seqs: Raw
     stored_at_us: Raw
     sent_at_us: Raw
+    body_sizes: list[int]
     bodies: Raw
-    keys: Raw = _NIL
-    headers: Raw = _NIL
+    keys: Raw
+    header_sizes: Raw
+    headers: Raw
 
 
 _split: Final = msgpack.Decoder(list[Raw]).decode
-_decode_columns: Final = msgpack.Decoder(_PackedBatch).decode
-_decode_sessions: Final = msgpack.Decoder(str | list[str]).decode
-_decode_batch: Final = msgpack.Decoder(ReaderBatch).decode
+_decode_columns: Final = msgpack.Decoder(_PackedBlock).decode
+_decode_block: Final = msgpack.Decoder(Block).decode
 
 
 class PlacedBatch:
-    """A batch with each row's session and place. `sent` is its form in a page, of which it takes `size_bytes`."""
+    """A batch with each row's place. `sent` is its form in a page, of which it takes `size_bytes`.
 
-    __slots__ = ("_blocks", "places", "sent", "sessions", "size_bytes")
+    `names` has its sessions with separators between them, in which a search is much faster than a look at each.
+    """
+
+    __slots__ = ("_blocks", "_sessions", "names", "places", "sent", "size_bytes")
 
     def __init__(self, batch: ReaderBatch | list[Raw], places: Sequence[int] | int) -> None:
         """`batch` may be packed blocks, and `places` the first of consecutive ones."""
-        self.sent: ReaderBatch | PageBlocks[_PackedBatch]
-        self.sessions: list[str]
+        self.sent: ReaderBatch | PageBlocks[_PackedBlock]
+        self._sessions: list[str] = []
         if isinstance(batch, list):
             self._blocks = batch
-            self.sent, self.sessions = PageBlocks([*map(_decode_columns, batch)]), []
+            self.sent, rows, names = PageBlocks([*map(_decode_columns, batch)]), 0, []
             for packed in self.sent.blocks:
                 packed.keys = _NIL
-                names = _decode_sessions(packed.sessions)
-                self.sessions += [names] * len(_split(packed.bodies)) if isinstance(names, str) else names
+                rows += len(packed.body_sizes)
+                names += [packed.sessions] if isinstance(packed.sessions, str) else packed.sessions
             size_bytes = sum(map(len, batch))
         else:
-            self.sent, self.sessions = batch, batch.listed(batch.sessions)
-            size_bytes = batch.size_bytes - ROW_OVERHEAD_BYTES * len(self.sessions)
-        self.places = range(places, places + len(self.sessions)) if isinstance(places, int) else places
-        self.size_bytes = size_bytes + MESSAGE_OVERHEAD_BYTES * len(self.sessions)
+            self.sent, rows = batch, len(batch)
+            names = [batch.sessions] if isinstance(batch.sessions, str) else batch.sessions
+            size_bytes = batch.size_bytes - ROW_OVERHEAD_BYTES * rows
+        self.names = NAME_SEPARATOR.join(names)
+        self.places = range(places, places + rows) if isinstance(places, int) else places
+        self.size_bytes = size_bytes + MESSAGE_OVERHEAD_BYTES * rows
+
+    @property
+    def sessions(self) -> list[str]:
+        """Each row's session."""
+        if isinstance(self.sent, ReaderBatch):
+            return self.sent.listed(self.sent.sessions)
+        for packed in () if self._sessions else self.sent.blocks:
+            names = split_names(packed.sessions)
+            self._sessions += [names] * len(packed.body_sizes) if isinstance(names, str) else names
+        return self._sessions
 
     @property
     def batch(self) -> ReaderBatch:
         if isinstance(self.sent, PageBlocks):
-            self.sent = concatenated([*map(_decode_batch, self._blocks)])
+            self.sent = unpacked([*map(_decode_block, self._blocks)])
             self.sent.keys = None
         return self.sent
 
@@ -170,8 +199,7 @@ class Excerpt:
                 self.messages += len(record[BODIES])
 
     def _add_block(self, block: PlacedBatch) -> None:
-        joined = "".join(block.sessions)  # This is much faster than a look at each name, and one character is found fastest.
-        if any(prefix[0] in joined and prefix in joined for prefix in HIDDEN):
+        if any(prefix[0] in block.names and prefix in block.names for prefix in HIDDEN):  # One character is found fastest.
             if not (rows := [row for row, session in enumerate(block.sessions) if not session.startswith(HIDDEN)]):
                 return
             block = block.take(rows)
@@ -187,13 +215,13 @@ class Excerpt:
         is_inherited = False
         for record in _split(payload):
             kind = memoryview(record)[1]  # Both the length of a record and its kind take one byte.
-            if kind == BATCH:
+            if kind == BLOCK:
                 records.append(record)
             elif kind in (EDIT, TRIM):
                 changes.append(record)
             elif kind == INHERITED:
                 is_inherited = True
-            elif kind in (RUN, KEYED, GONE, THINNED, OMITTED) and not is_inherited:
+            elif kind in (RUN, KEYED, GONE, BATCH, THINNED, OMITTED) and not is_inherited:
                 records += items_in(msgpack.decode(record))
         # An inherited frame says after which runs other partitions have messages, so its blocks must become runs.
         return cls(counted_runs(unpack_records(payload)) if is_inherited else records, changes)

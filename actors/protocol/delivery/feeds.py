@@ -257,8 +257,10 @@ class Feeds:
         self._log_bytes = log_bytes
         after = self._committed
         self._committed = upto
-        sessions = sessions_in(messages)
-        if all(name.startswith(RESERVED) and not name.startswith(ALARMS) for name in sessions):
+        for name in (sessions := sessions_in(messages)):
+            if not name.startswith(RESERVED) or name.startswith(ALARMS):
+                break
+        else:
             return []
         self._last_with_runs = upto
         excerpt = Excerpt(messages) if now_ms < self._followed_until_ms else None

@@ -279,7 +279,7 @@ class PageBuilder:
         return selected, None
 
     def _passing_rows(self, block: PlacedBatch, *, is_in_slots: bool) -> PlacedBatch | None:
-        if is_in_slots and all(one.share_prefix(block.sessions) for one in self._globs):
+        if is_in_slots and all(one.share_prefix(block.names) for one in self._globs):
             return block
         if len(passing := self._passing(distinct := {*block.sessions})) == len(distinct):
             return block
@@ -366,6 +366,6 @@ class PageBuilder:
 
     @property
     def page(self) -> list[Any]:
-        """The page as it is sent (`wire.PatternPageFields`)."""
+        """The page as it is sent (`wire.PatternPageFields` or `wire.PackedPage`)."""
         is_in_frame = self.changes is None or self.position.frame == self._changes_frame
         return [self.entries, self.position, self.changes if is_in_frame else self.changes and self.changes.at()]

@@ -1,4 +1,4 @@
-"""Stores messages as *blocks*: batches (`wire.Batch`) of a few kilobytes, each of which is one record of a frame. Pure.
+"""Stores messages as blocks (`wire.Block`) of a few kilobytes, each of which is one record of a frame. Pure.
 
 An index entry points to a block and has its CRC, so one session's history reads and checks only the blocks that concern it.
 A client sorts each batch by session, so that a session's messages share few blocks.
@@ -9,8 +9,6 @@ from collections.abc import Collection, Container, Iterable, Sequence
 from itertools import accumulate, chain, compress, count, repeat
 from operator import add
 from typing import Any, Final
-
-from msgspec.structs import replace
 
 from trilogue.actors.protocol.format.records import (
     BODIES,
@@ -33,9 +31,9 @@ from trilogue.actors.protocol.format.records import (
     runs_of,
 )
 from trilogue.actors.protocol.ids import OUTBOX_ID_HEX_DIGITS
-from trilogue.wire import BATCH, ROW_OVERHEAD_BYTES, Batch, ReaderBatch, concatenated
+from trilogue.wire import BATCH, ROW_OVERHEAD_BYTES, Batch, Block, ReaderBatch, concatenated
 
-BLOCK_BYTES: Final = 16 * 1024
+BLOCK_BYTES: Final = 32 * 1024
 """Only a block of one row is larger. A run that was written as one, such as an atomic batch, is never divided."""
 _ORIGIN: Final = -OUTBOX_ID_HEX_DIGITS - 1
 
@@ -43,18 +41,19 @@ type Messages = Sequence[Batch | Sequence[Any]]
 """Messages in the order of a log: batches, and the runs of numbered writes, which may be KEYED."""
 
 
-def blocks_of(batch: Batch) -> list[Batch]:
+def blocks_of(batch: Batch) -> list[Block]:
     if (rows := len(batch.bodies)) == 1:
-        return [replace(batch, seqs=batch.numbers(batch.seqs)[0])]
+        return [Block.of(batch)]
     sizes = map(len, batch.bodies)
     if batch.headers:
         sizes = map(add, sizes, map(len, batch.headers))
-    ends = [0, *accumulate(map(add, sizes, repeat(ROW_OVERHEAD_BYTES)))]
-    blocks: list[Batch] = []
+    ends = [0, *accumulate(sizes)]
+    blocks: list[Block] = []
     start = 0
     while start < rows:
-        stop = max(start + 1, bisect_right(ends, ends[start] + BLOCK_BYTES) - 1)
-        blocks.append(batch.part(start, stop).shortest())
+        end_bytes = ends[start] + ROW_OVERHEAD_BYTES * start + BLOCK_BYTES
+        stop = bisect_right(range(rows + 1), end_bytes, start + 2, key=lambda row: ends[row] + ROW_OVERHEAD_BYTES * row) - 1
+        blocks.append(Block.of(batch.part(start, stop).shortest()))
         start = stop
     return blocks
 
@@ -151,7 +150,7 @@ def as_stored(records: Iterable[Any]) -> list[Any]:
 def _block_of(runs: list[Sequence[Any]]) -> Any:
     """Return one record for these runs. A trimmed run becomes an empty row, because a GONE may be larger than it was."""
     if not (trimmed := [run for run in runs if run[KIND] == GONE]):
-        return batch_of(runs)
+        return Block.of(batch_of(runs))
     if len(runs) == 1:
         return runs[0]
     times = {time_us for run in runs if run[KIND] != GONE for time_us in run[SENT_AT_US]}

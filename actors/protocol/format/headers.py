@@ -12,7 +12,7 @@
 
 from collections import deque
 from collections.abc import Mapping, Sequence
-from itertools import chain
+from itertools import batched, chain
 from typing import Annotated, Any, Final
 
 import msgpack
@@ -28,7 +28,8 @@ HEADERS_BYTES_MAX: Final = 8_192
 """The maximum total size of one message's header names and values, in UTF-8."""
 CLIENT_HEADER: Final = "trilogue-id"
 """The JavaScript client gives this header to each of its messages."""
-
+CHECKED_AT_ONCE_MAPS: Final = 64
+"""So many decoded maps fit the processor's cache, and Python reuses their memory."""
 
 _LONG_MAP: Final = b"\xdf"
 _DIGEST_MARK: Final = b"\0"  # No packed map begins with it.
@@ -158,13 +159,15 @@ def check_packed(column: list[Any]) -> None:
     """Raise `ProtocolError` unless each item is valid output of `pack_headers`. Readers can then trust the headers."""
     if {*map(type, column)} != {bytes}:
         raise ProtocolError("the headers of a submitted message are not packed")
-    distinct = [*{*column}.difference((b"",))]
+    distinct = dict.fromkeys(column)
+    distinct.pop(b"", None)
     try:
-        maps = _decode_maps(b"".join([_LONG_ARRAY, len(distinct).to_bytes(4), *distinct]))
-        if [*map(_pack_checked, maps)] != distinct:
-            raise ValueError("they are not in their shortest encoding")
-        if max(map(len, distinct), default=0) > HEADER_NAME_BYTES_MAX and pack_plain_headers(maps) is None:
-            deque(map(pack_headers, maps), 0)
+        for part in batched(distinct, CHECKED_AT_ONCE_MAPS, strict=False):
+            maps = _decode_maps(b"".join([_LONG_ARRAY, len(part).to_bytes(4), *part]))
+            if (*map(_pack_checked, maps),) != part:
+                raise ValueError("they are not in their shortest encoding")
+            if max(map(len, part)) > HEADER_NAME_BYTES_MAX and pack_plain_headers(maps) is None:
+                deque(map(pack_headers, maps), 0)
     except ValueError as error:
         raise ProtocolError(f"a submitted message has invalid headers: {error}") from None
 

@@ -1,12 +1,12 @@
 """The records in a frame's payload. The record `Edit` is public, so it is defined in ``protocol.messages``.
 
-A payload is a msgpack array of records, and a record is an array whose first item is its kind. Messages are stored as batches
-(`wire.Batch`). Code that works on one session's messages sees a batch as *runs* (``blocks``). Message k of a run has the
+A payload is a msgpack array of records, and a record is an array whose first item is its kind. Messages are stored as blocks
+(`wire.Block`). Code that works on one session's messages sees a block as *runs* (``blocks``). Message k of a run has the
 numbers n = first_n + k and seq = first_seq + k. A frame has a run as a record only if compaction has removed one of its bodies,
-or if the frame has no batches. The kinds are:
+or if the frame has no blocks. The kinds are:
 
-    BATCH [19, …]                                       the columns of `wire.Batch`
-    THINNED [20, Batch, [count …], [keyed …]]           a batch with trimmed runs. Each run has a count, which is 0 unless it is
+    BLOCK [21, …]                                       the columns of `wire.Block`
+    THINNED [20, Batch, [count …], [keyed …]]           a block with trimmed runs. Each run has a count, which is 0 unless it is
                                                         trimmed. Its one row then stands for a GONE with the next `keyed`
     RUN   [1, session, sender_id, first_n, first_seq, stored_at_us, [sent_at_us …], [body …]]
     SKIP  [2, session, sender_id, n, stored_at_us]      an abandoned number, which consumes its n but no seq
@@ -49,7 +49,7 @@ from trilogue.actors.protocol.errors import ProtocolError
 from trilogue.actors.protocol.format.body_forms import BodyForm
 from trilogue.actors.protocol.format.headers import erased_headers
 from trilogue.actors.protocol.messages import Edit
-from trilogue.wire import BATCH, Batch
+from trilogue.wire import BATCH, BLOCK, Batch, Block, unpacked
 
 RUN = 1
 SKIP = 2
@@ -313,7 +313,7 @@ def unpack_records(payload: bytes | memoryview) -> list[Record]:
 
 
 def unpack_items(payload: bytes | memoryview) -> list[Any]:
-    """Decode a payload into unvalidated arrays, for use with `unpack_record` and `keys_of`. A batch becomes its runs."""
+    """Decode a payload into unvalidated arrays, for use with `unpack_record` and `keys_of`. A block becomes its runs."""
     try:
         raw = msgpack.unpackb(payload, use_list=True, raw=False, strict_map_key=True)
     except (ValueError, msgpack.exceptions.UnpackException) as error:
@@ -324,8 +324,8 @@ def unpack_items(payload: bytes | memoryview) -> list[Any]:
 
 
 def items_in(record: Any) -> list[Any]:
-    """Return the arrays of the runs in a decoded record that is a batch, or else the record itself. Raises `ProtocolError`."""
-    if type(record) is not list or not record or record[KIND] not in (BATCH, THINNED):
+    """Return the arrays of the runs in a decoded record that is a block, or else the record itself. Raises `ProtocolError`."""
+    if type(record) is not list or not record or record[KIND] not in (BLOCK, BATCH, THINNED):
         return [record]
     try:
         if record[KIND] == THINNED:
@@ -334,11 +334,12 @@ def items_in(record: Any) -> list[Any]:
             for (k, messages), keys in zip(compress(enumerate(counts), counts), keyed, strict=True):
                 runs[k] = [GONE, *runs[k][SESSION:SENT_AT_US], messages, keys]
             return runs
-        batch = msgspec.convert(record, Batch, builtin_types=(bytes,))
-        batch.check()
+        kind = Block if record[KIND] == BLOCK else Batch
+        messages: Any = msgspec.convert(record, kind, builtin_types=(bytes, memoryview))
+        messages.check()
     except (ValueError, TypeError, IndexError) as error:
-        raise ProtocolError(f"a batch in a frame is malformed: {error}") from None
-    return [*map(list, runs_of(batch, with_keys=True))]
+        raise ProtocolError(f"a block in a frame is malformed: {error}") from None
+    return [*map(list, runs_of(unpacked([messages]) if kind is Block else messages, with_keys=True))]
 
 
 def run_starts(batch: Batch) -> list[int]:

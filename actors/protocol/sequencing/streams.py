@@ -295,7 +295,7 @@ class Streams:
                     size_bytes = (part := part.part(0, ready)).size_bytes
                 self._record(one, part, size_bytes, survey)
                 one.decided += ready
-                stream.last_n = part.numbers(part.ns)[-1]
+                stream.last_n = part.ns + ready - 1 if isinstance(part.ns, int) else part.ns[-1]
                 stream.last_position = self._queue.last_position
             if survey.lacking:
                 self.cold_batches += 1

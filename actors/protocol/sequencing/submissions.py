@@ -1,6 +1,6 @@
 """One SUBMIT, from its checks to its response. Pure. ``streams`` decides its rows."""
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping
 from itertools import compress, count, filterfalse
 from operator import add, lt
 from typing import Any
@@ -57,15 +57,18 @@ def _is_origin(text: str) -> bool:
 def invalid_names(batch: Batch) -> dict[int, tuple[Code, str]]:
     """Return the refusals for the batch's senders and sessions."""
     refusals: dict[int, tuple[Code, str]] = {}
-    senders = [batch.senders] if isinstance(batch.senders, str) else batch.senders
-    if not (_are_short(senders, SENDER_BYTES_MAX) and "".join(senders).isprintable()):
+    senders = batch.senders
+    if not (_are_short(senders, SENDER_BYTES_MAX) and (senders if type(senders) is str else "".join(senders)).isprintable()):
         refusals |= _failing(batch.listed(batch.senders), check_sender, Code.INVALID_SENDER)
-    if not _are_short([batch.sessions] if isinstance(batch.sessions, str) else batch.sessions, SESSION_BYTES_MAX):
+    if not _are_short(batch.sessions, SESSION_BYTES_MAX):
         refusals |= _failing(batch.listed(batch.sessions), check_session, Code.INVALID_SESSION)
     return refusals
 
 
-def _are_short(names: Sequence[str], bytes_max: int) -> bool:
+def _are_short(names: str | list[str], bytes_max: int) -> bool:
+    """Return True only if each name has 1 to `bytes_max` bytes."""
+    if type(names) is str:
+        return 0 < 4 * len(names) <= bytes_max
     return all(names) and (4 * max(map(len, names)) <= bytes_max or max(map(len, map(str.encode, names))) <= bytes_max)
 
 

@@ -29,7 +29,7 @@ def generated(rng):
         first = rng.choice([1, 1 << 62])
         return [first + k * rng.choice([1, 1, 1, 1, 1, 3]) for k in range(count)]
 
-    sessions, senders = column(["a", "ü" * 40, "語"]), column(["ann", "b/ö"])
+    sessions, senders = column(["a", "ü" * 40, "語", *rng.choice([[], ["\0", "a\0b"]])]), column(["ann", "b/ö"])
     origins, ns, seqs = column(["/" + "0" * 32, "/" + "f" * 32]), numbers(), numbers()
     stored, sent = column([7, 1_800_000_000_000_000]), column([0, -(1 << 63), 5, (1 << 64) - 1])
     edits = column([*EDITS]) if rng.random() < 0.3 else [0] * count
@@ -49,7 +49,8 @@ def generated(rng):
 def test_messages_and_tables_have_the_values_of_their_batches(seed):
     rng = random.Random(seed)
     batches, parts = zip(*(generated(rng) for _ in range(rng.choice([1, 1, 4]))), strict=True)
-    page, wanted = MessagePage(batches), [row for rows in parts for row in rows]
+    stored = [wire.Block.of(one) if not any(one.listed(one.edits)) and rng.random() < 0.6 else one for one in batches]
+    page, wanted = MessagePage(stored), [row for rows in parts for row in rows]
     found = [(one, one.headers, getattr(one, "edit_form", 0)) for one in page.messages()]
     assert found == [(fields, headers, BodyForm.VALUE * (edit > FORMED)) for fields, headers, edit in wanted]
 

@@ -1,5 +1,6 @@
 """However a program mixes single messages, batches and tables, it gets each message once, and a position just after it."""
 
+import copy
 import random
 
 import msgpack
@@ -27,6 +28,9 @@ def generated(rng):
         headers = [rng.choice([{}, {"k": str(one)}]) for one in seqs]
         packed = [msgpack.packb(one) if one else b"" for one in headers]
         batch = wire.ReaderBatch(f"s{frame}", senders, ORIGIN, seqs[0] + 7, seqs[0], 9, [*seqs], bodies, None, packed)
+        if rng.random() < 0.5:
+            size = rng.choice([1, 4, 25])
+            batch = wire.PageBlocks([wire.Block.of(batch.part(at, at + size)) for at in range(0, count, size)])
         entries.append((frame, places if step > 1 else places[0], batch))
         for place, one, sender, body, own in zip(places, seqs, senders, bodies, headers, strict=True):
             wanted.append(((frame, place), (f"s{frame}", one, sender, sender + ORIGIN, one + 7, body, one, 9, ""), own))
@@ -56,17 +60,28 @@ def test_each_position_lies_between_the_messages_that_were_taken_and_the_rest(se
     assert (taken, position) == (len(wanted), page.end)
 
 
-@pytest.mark.parametrize(("places", "seqs"), [(0, [1]), ([0], 1), ([0, 2, 4], 1)])
+@pytest.mark.parametrize(("places", "seqs"), [(0, [1, 2, 3]), ([0], 1), ([0, 2, 4], 1)])
 def test_a_page_whose_columns_differ_in_length_is_refused(places, seqs):
     batch = wire.ReaderBatch("s", "ann", ORIGIN, 1, seqs, 1, 1, [b"a", b"b"])
-    for item in batch, wire.PageBlocks([batch]):
+    for item in batch, wire.PageBlocks([wire.Block.of(batch)]):
         with pytest.raises(ProtocolError):
             pattern_source._page_of(([(0, places, item)], (1, 0), None))
 
 
+@pytest.mark.parametrize(
+    "wrong",
+    [{"sessions": "a\0b\0c"}, {"senders": []}, {"body_sizes": [1, 2]}, {"header_sizes": [0]}, {"headers": memoryview(b"x")}],
+)
+def test_a_block_whose_joined_columns_do_not_fit_its_rows_is_refused(wrong):
+    block = wire.Block.of(wire.Batch("s", "ann", ORIGIN, 1, 1, 1, 1, [b"a", b"b"]))
+    with pytest.raises(ProtocolError):
+        pattern_source._page_of(([(0, 0, wire.PageBlocks([copy.replace(block, **wrong)]))], (1, 0), None))
+
+
 @pytest.mark.parametrize("second_n", [3, 7, [3, 9]])
 def test_a_group_of_blocks_becomes_one_batch(second_n):
-    blocks = [wire.ReaderBatch(name, "ann", ORIGIN, n, 1, 1, 1, [b"a", b"b"]) for name, n in (("s", 1), ("t", second_n))]
-    [(_, _, batch)] = pattern_source._page_of(([(0, 0, wire.PageBlocks(blocks))], (1, 0), None)).entries
+    batches = [wire.ReaderBatch(name, "ann", ORIGIN, n, 1, 1, 1, [b"a", b"b"]) for name, n in (("s", 1), ("t", second_n))]
+    page = pattern_source._page_of(([(0, 0, wire.PageBlocks([*map(wire.Block.of, batches)]))], (1, 0), None))
+    [(_, _, batch)] = page.unpacked_entries()
     later = second_n if isinstance(second_n, list) else [second_n, second_n + 1]
     assert [(row[0], row[3], row[4]) for row in batch.rows()] == [*zip("sstt", [1, 2, *later], [1, 2, 1, 2], strict=True)]

@@ -59,7 +59,7 @@ from trilogue.actors.protocol.timing.log_clock import Times
 from trilogue.actors.runtime.sqlite import FileKind, OtherFile, open_sqlite
 
 FILE: Final = "index.db"
-FORMAT: Final = 12
+FORMAT: Final = 13
 EMPTY_LIST: Final = msgpack.packb([])
 PAGE_BYTES: Final = 8192
 CACHE_KIB: Final = 8192

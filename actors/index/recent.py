@@ -204,13 +204,12 @@ class Recent:
         block.check()
         sessions, senders, origins, ns, seqs, times_us, _, sizes, _, keys, headers, _ = msgspec.structs.astuple(block)
         rows = len(sizes)
-        columns: tuple[Any, ...] = split_names(sessions), split_names(senders), split_names(origins), ns, seqs, times_us
-        if list not in map(type, columns):  # One run, such as a lone send.
+        sessions, senders, origins = split_names(sessions), split_names(senders), split_names(origins)
+        if list not in map(type, (sessions, senders, origins, ns, seqs, times_us)):  # One run, such as a lone send.
             sender = self._note_run(sessions, senders + origins, ns + rows - 1, times_us)
             if keys:
                 self.sessions.add_keys(zip(repeat(sessions), keys, count(seqs), repeat(times_us)))
             return [(sessions, sender, ns, seqs, times_us, rows, offset, size, crc, size, 0 if headers else NO_HEADERS)]
-        sessions, senders, origins, *_ = columns
         batch = Batch(sessions, senders, origins, ns, seqs, times_us, 0, sizes)  # Only the number of its bodies matters.
         time_us = times_us if isinstance(times_us, int) else max(times_us)
         sessions, times_us, ns, seqs = batch.listed(sessions), batch.listed(times_us), batch.numbers(ns), batch.numbers(seqs)

@@ -321,6 +321,9 @@ SEEDS: dict[Callable[[bytes], None], list[bytes]] = {
         _packed([19, "s", "eve", EVE[3:], 1, 1, 5, 5, [b"x", b"y"], None, None]),
         _packed([19, [*"sts"], [*"aab"], EVE[3:], [1, 2, 9], [1, 1, 2], 5, [5, 6, 7], [b"x"] * 3, ["k", None, "k"], None]),
         _packed([19, "s", "eve", EVE[3:], 1, 1, 5, 5, [b"x", bytes(9)], ["k", "k"], [_packed({"a": "b"}), b""]]),
+        _packed([21, "s", "eve", EVE[3:], 1, 1, 5, 5, [1, 1], b"xy", None, None, b""]),
+        _packed([21, "s\0t\0s", "a\0a\0b", EVE[3:], [1, 2, 9], [1, 1, 2], 5, [5, 6, 7], [1, 0, 2], b"xyz", ["k", None, "k"]]),
+        _packed([21, ["s\0"], "eve", EVE[3:], 1, 1, 5, 5, [1, 1], b"xy", None, [5, 0], _packed({"a": "b"})]),
     ],
     journal: [bytes([how, 1, 128, 0, 0, 1, 128]) for how in range(4)],
     files: [

@@ -7,8 +7,7 @@ is treated like that of a `post`.
 
 from collections import Counter
 from collections.abc import Iterator, Sequence
-from itertools import chain, compress, count, repeat
-from operator import or_
+from itertools import chain, repeat
 from sys import getrefcount
 from typing import Any, NamedTuple, Protocol, overload
 
@@ -88,16 +87,13 @@ class StoredMessages:
             acks[ticket - first_ticket] = known[ticket]
 
 
-def _observed(waiters: list[Any]) -> Sequence[int]:
+def _observed(waiters: list[Any]) -> list[int]:
     """Return the positions of the waiters, except for futures that have no callback, and that only this list holds.
 
     Most programs drop the futures of their posts. Nobody can see such a future's ack, which costs a sixth of a `post`.
     """
     *references, unheld = map(getrefcount, chain(waiters, [object()]))
-    if unheld not in references:
-        return range(len(waiters))
-    callbacks = map(getattr, waiters, repeat("_callbacks"), repeat(True))
-    return [*compress(count(), map(or_, map(unheld.__ne__, references), map(bool, callbacks)))]
+    return [row for row, one in enumerate(waiters) if references[row] != unheld or getattr(one, "_callbacks", True)]
 
 
 class PostedAcks(Sequence[Ack]):

@@ -57,8 +57,9 @@ def imported(path: Path) -> set[str]:
 def test_protocol_is_pure(path: Path) -> None:
     """The protocol may import only the listed modules: no clock, randomness, files or event loop."""
     foreign = {name for name in imported(path) if not name.startswith(("trilogue.actors.protocol", "trilogue.wire"))}
-    # `sys` is for `intern`, and `datetime` for `timedelta`.
+    # `sys` is for `intern`, `datetime` for `timedelta`, and `io` for `BytesIO`.
     own = {
+        "blocks.py": {"io"} if path in WIRE else set(),
         "caller_warnings.py": {"inspect", "warnings"},
         "grants.py": {"sys"},
         "plain_numbers.py": {"datetime"},

@@ -28,7 +28,7 @@ _DTYPES: Final = {pa.from_numpy_dtype(dtype): dtype for dtype in (np.dtype(np.dt
 _TYPES: Final = {dtype: kind for kind, dtype in _DTYPES.items()}
 
 
-class Block(NamedTuple):
+class ColumnBlock(NamedTuple):
     """Row `i` of the `values` is the column at `positions[i]`."""
 
     values: Any
@@ -40,7 +40,7 @@ class BlockTable(NamedTuple):
 
     names: Sequence[str]
     rows: int
-    blocks: list[Block]
+    blocks: list[ColumnBlock]
     arrays: dict[int, Any]
 
 
@@ -112,7 +112,7 @@ def read_columns(stream: bytes | memoryview, may_be_in_block: Sequence[bool]) ->
             values = np.unpackbits(bits, 1, plan.rows, "little").view(bool)
         else:
             values = _windows(body, dtype, plan.rows)[places]
-        blocks.append(Block(values, positions.copy()))
+        blocks.append(ColumnBlock(values, positions.copy()))
     arrays = dict(zip(plan.others, ipc.read_ipc(stream, plan.others).columns, strict=True)) if plan.others else {}
     return BlockTable(plan.names, plan.rows, blocks, arrays)
 

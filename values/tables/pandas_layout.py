@@ -25,7 +25,7 @@ import pyarrow as pa
 
 from trilogue.values.large.size_bounds import FarTooLarge
 from trilogue.values.libraries.pandas_scalars import dump_zone, load_zone
-from trilogue.values.tables.blocks import Block, BlockTable, fits_block, read_columns
+from trilogue.values.tables.blocks import BlockTable, ColumnBlock, fits_block, read_columns
 from trilogue.values.tables.ipc import EMPTY_CELLS_MAX, SizedCache, read_ipc, single, table_of, write_ipc
 from trilogue.values.tables.kinds import PANDAS_ARRAY, library, refused_column
 from trilogue.values.value_format import BadValue, over_limit_text
@@ -187,7 +187,7 @@ class PandasReader:
             value.flags.allows_duplicate_labels = False
         return value.array.copy() if kind == PANDAS_ARRAY else value
 
-    def _blocks(self, columns: BlockTable, forms: list[Form]) -> list[Block]:
+    def _blocks(self, columns: BlockTable, forms: list[Form]) -> list[ColumnBlock]:
         """Return all columns as copies, with one block for each dtype of numpy."""
         blocks, by_dtype = [], defaultdict[Any, dict[int, Any]](dict)
         for at, column in columns.arrays.items():
@@ -195,8 +195,8 @@ class PandasReader:
             if isinstance(values.dtype, np.dtype):
                 by_dtype[values.dtype][at] = values
             else:
-                blocks.append(Block(values.copy(), np.array([at])))
-        return columns.blocks + blocks + [Block(np.stack([*one.values()]), np.array([*one])) for one in by_dtype.values()]
+                blocks.append(ColumnBlock(values.copy(), np.array([at])))
+        return columns.blocks + blocks + [ColumnBlock(np.stack([*one.values()]), np.array([*one])) for one in by_dtype.values()]
 
     def _labels(self, layout: Layout) -> Any:
         if layout.keys() != {"names", "form", "stream"} or layout["form"][0] not in ("string", "object"):
@@ -255,7 +255,7 @@ def _values_of(column: Any) -> Any:
     return np.asarray(column) if isinstance(column.dtype, np.dtype) else column.array
 
 
-def _blocks_of(value: Any) -> Iterator[Block]:
+def _blocks_of(value: Any) -> Iterator[ColumnBlock]:
     """Yield all columns. The values of a block with a dtype of pandas are a single column."""
     blocks = getattr(getattr(value, "_mgr", None), "blocks", None)  # pandas has no public way to read its blocks.
     if value.ndim == 2 and blocks is not None:
@@ -265,11 +265,11 @@ def _blocks_of(value: Any) -> Iterator[Block]:
         parts = [(_values_of(one), np.array([at])) for at, one in enumerate(columns)]
     for values, positions in parts:
         if isinstance(values.dtype, np.dtype):
-            yield Block(np.atleast_2d(np.asarray(values)), positions)
+            yield ColumnBlock(np.atleast_2d(np.asarray(values)), positions)
         elif values.ndim == 2:
-            yield from (Block(values[at], positions[at : at + 1]) for at in range(len(positions)))
+            yield from (ColumnBlock(values[at], positions[at : at + 1]) for at in range(len(positions)))
         else:
-            yield Block(values, positions)
+            yield ColumnBlock(values, positions)
 
 
 def _labels_of(value: Any) -> list[Any]:
@@ -311,7 +311,7 @@ def _as_series(array: Any) -> Any:
     return series
 
 
-def _frame_of(blocks: list[Block], index: Any, labels: Any) -> Any:
+def _frame_of(blocks: list[ColumnBlock], index: Any, labels: Any) -> Any:
     """Return a frame that owns these blocks. pandas would trust their sizes."""
     if any(one.values.shape[-1] != len(index) for one in blocks) or sum(len(one.positions) for one in blocks) != len(labels):
         raise ValueError("the columns do not fit their index or their labels")

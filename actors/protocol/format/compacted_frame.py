@@ -264,7 +264,7 @@ def find_record(frame: bytes, session: str, sender_id: str, first_n: int) -> byt
 
     For the sender `AN_EDIT`, that number is the revision. For `A_FOLD`, it is the `upto_frame`.
     """
-    name = pack_records([session])[1:]
+    name = session.encode()
     for record in map(bytes, _split(payload_of_records(frame))):
         for item in items_in(msgpack.unpackb(record)) if name in record else ():
             is_near = len(item) > FIRST_SEQ and item[SESSION] == session and item[FIRST_N] == first_n

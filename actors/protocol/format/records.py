@@ -297,8 +297,8 @@ def count_of(records: Iterable[Any]) -> int:
     """Return a frame's `Header.count`. A record counts as its messages, or else as 1, so compaction keeps the sum."""
     total = 0
     for record in records:
-        if type(record) is Batch:
-            total += len(record.bodies)
+        if type(record) is Block:
+            total += len(record.body_sizes)
         elif (kind := record[KIND]) == THINNED:
             _, batch, counts, _ = record
             total += len(batch) + sum([messages - 1 for messages in counts if messages])

@@ -46,6 +46,24 @@ async def test_an_ack_has_the_session_seq_sender_and_epoch() -> None:
 
 
 @in_loop
+async def test_among_dropped_futures_each_that_is_held_awaited_or_has_a_callback_gets_its_ack() -> None:
+    called, held, tasks = {}, {}, {}
+
+    async def awaits(k):
+        return await client.post(f"room-{k}", b"")
+
+    async with system() as (client, _):
+        for k in range(0, 60, 4):
+            client.post(f"room-{k}", b"")
+            client.post(f"room-{k + 1}", b"").add_done_callback(lambda done, k=k + 1: called.update({k: done.result()}))
+            held[k + 2] = client.post(f"room-{k + 2}", b"")
+            tasks[k + 3] = asyncio.create_task(awaits(k + 3))
+        await until(lambda: len(called) == 15 and all(one.done() for one in (held | tasks).values()), "all acks")
+    acks = called | {k: one.result() for k, one in (held | tasks).items()}
+    assert {k: (ack.session, ack.seq) for k, ack in acks.items()} == {k: (f"room-{k}", 1) for k in range(60) if k % 4}
+
+
+@in_loop
 async def test_posts_in_one_loop_iteration_form_one_submission() -> None:
     async with system() as (client, actor):
         await client.send("room", b"0")

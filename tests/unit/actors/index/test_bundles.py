@@ -130,7 +130,7 @@ def test_bundles_are_read_after_a_restart_and_an_interrupted_merge_leaves_none_b
         assert_has(again.of(0), log, runs)
         database = again.disk_index.database
         assert [*database.execute("SELECT DISTINCT segment FROM entries")] == [(one.id,) for one in again.disk_index.segments]
-        assert [*database.execute("PRAGMA user_version")] == [(12,)], "an earlier release must not use this file"
+        assert [*database.execute("PRAGMA user_version")] == [(13,)], "an earlier release must not use this file"
 
 
 @pytest.mark.parametrize("change", ["content = zeroblob(length(content))", "major = 0", "last = 'b'"])

@@ -14,7 +14,7 @@ from trilogue.actors.protocol.delivery.pattern_pages import LogPosition, PageQue
 from trilogue.actors.protocol.format.records import EDIT, RUN, SKIP
 from trilogue.actors.protocol.limits import tuned
 from trilogue.actors.store.pattern_scan import PatternScan
-from trilogue.wire import Batch
+from trilogue.wire import Batch, Block
 
 LITTLE_ROOM = tuned(TINY, index_decoded_bytes_max=250_000)
 
@@ -74,7 +74,7 @@ def test_reading_a_message_does_not_pass_the_entries_of_later_edits(monkeypatch:
 
 def test_a_block_is_read_once_for_all_its_sessions() -> None:
     log, names = Bursts(runs=0, length=1, body_bytes=0), [f"s{k}" for k in range(100)]
-    log.append([Batch(names, "ann", SENDERS[0][1:], [1] * 100, [1] * 100, 5, 7, [name.encode() for name in names])])
+    log.append([Block.of(Batch(names, "ann", SENDERS[0][1:], [1] * 100, [1] * 100, 5, 7, [*map(str.encode, names)]))])
     index = log.index()
     assert [index.runs(name, 0, 9, 999, log.read)[0].bodies for name in names] == [[name.encode()] for name in names]
     assert log.read_bytes < len(log.frames[-1])

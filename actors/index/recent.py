@@ -204,8 +204,9 @@ class Recent:
         block.check()
         sessions, senders, origins, ns, seqs, times_us, _, sizes, _, keys, headers, _ = msgspec.structs.astuple(block)
         rows = len(sizes)
-        sessions, senders, origins = split_names(sessions), split_names(senders), split_names(origins)
-        if list not in map(type, (sessions, senders, origins, ns, seqs, times_us)):  # One run, such as a lone send.
+        names: Any = split_names(sessions), split_names(senders), split_names(origins)
+        sessions, senders, origins = names
+        if list not in map(type, (*names, ns, seqs, times_us)):  # One run, such as a lone send.
             sender = self._note_run(sessions, senders + origins, ns + rows - 1, times_us)
             if keys:
                 self.sessions.add_keys(zip(repeat(sessions), keys, count(seqs), repeat(times_us)))

@@ -263,7 +263,9 @@ def _leaders(admin: Any, *, syncs: bool) -> list[int]:
 
 
 @contextmanager
-def _deploy(directory: Path, configuration: str, progress: Progress, timeout_s: float) -> Iterator[PeerDeployment]:
+def _deploy(
+    directory: Path, configuration: str, progress: Progress, timeout_s: float = limits.START_TIMEOUT_S
+) -> Iterator[PeerDeployment]:
     from confluent_kafka.admin import AdminClient
 
     jar = _main_jar()

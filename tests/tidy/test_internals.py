@@ -42,7 +42,6 @@ ALLOWED = {
     "gateway/serving/https.py": {PRIVATE},
     "gateway/serving/server.py": {PRIVATE},
     # Failures that nobody has retrieved, and the end of a program
-    "client/outbox/bulk_posts.py": {PRIVATE},
     "client/outbox/failures.py": {PRIVATE},
     "client/outbox/thread_future.py": {PRIVATE},
     "client/program_end.py": {FRAMES},

@@ -335,11 +335,11 @@ def items_in(record: Any) -> list[Any]:
                 runs[k] = [GONE, *runs[k][SESSION:SENT_AT_US], messages, keys]
             return runs
         kind = Block if record[KIND] == BLOCK else Batch
-        messages: Any = msgspec.convert(record, kind, builtin_types=(bytes, memoryview))
-        messages.check()
+        rows: Any = msgspec.convert(record, kind, builtin_types=(bytes, memoryview))
+        rows.check()
     except (ValueError, TypeError, IndexError) as error:
         raise ProtocolError(f"a block in a frame is malformed: {error}") from None
-    return [*map(list, runs_of(unpacked([messages]) if kind is Block else messages, with_keys=True))]
+    return [*map(list, runs_of(unpacked([rows]) if kind is Block else rows, with_keys=True))]
 
 
 def run_starts(batch: Batch) -> list[int]:

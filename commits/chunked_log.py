@@ -71,8 +71,7 @@ class ChunkManifest(NamedTuple):
         return self.cost_bytes > 2 * contents_bytes + limits.log_slack_bytes or len(self.ranges) >= limits.chunk_ranges_max
 
     def packed(self) -> bytes:
-        packed: bytes = MANIFEST + pack(self)
-        return packed
+        return MANIFEST + pack(self)
 
 
 NO_LOG: Final = ChunkManifest()

@@ -24,7 +24,7 @@ records.
 """
 
 import re
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from enum import IntEnum
 from typing import Any, Final, NamedTuple
 
@@ -71,7 +71,7 @@ MESSAGE_CHARACTERS_MAX: Final = 500
 type Send = Sequence[Any]
 """[target, identity, first_n, [body …]]"""
 
-pack = msgpack.Packer(use_bin_type=True, autoreset=True).pack
+pack: Callable[[Any], bytes] = msgpack.Packer(use_bin_type=True, autoreset=True).pack
 
 
 def unpack(body: bytes) -> Any:

@@ -55,8 +55,7 @@ def pack_commit(commit: HandlerCommit) -> bytes:
     items: tuple[Any, ...] = commit[:count]
     if commit.claim is not None and not commit.claim.failing and commit.claim.stall is None:
         items = (*items[:_CLAIM], commit.claim[:_COMMON_CLAIM_FIELDS], *items[_CLAIM + 1 :])
-    body: bytes = pack(items)
-    return body
+    return pack(items)
 
 
 def commit_of(body: bytes) -> HandlerCommit:

@@ -42,8 +42,7 @@ class EventRecord(NamedTuple):
     last: Sequence[int] | None = None  # (the number of its record, its position), or () if no event counts.
 
     def packed(self) -> bytes:
-        body: bytes = pack(self[:-1] if self.last is None else self)
-        return body
+        return pack(self[:-1] if self.last is None else self)
 
     def backwards(self) -> Iterator[tuple[range, EventGroup]]:
         """Yield the groups with the positions of their values, the last one first."""

@@ -234,9 +234,9 @@ SKIPPED: Final = CallError("Skipped", "an operator has skipped the call")
 
 def error_of(failure: Parked, default_type: str) -> CallError:
     """Return the error of a failure. Without an exception, the reason is the message of an error of the default type."""
-    return (
-        CallError(failure.error_type, failure.error_message) if failure.error_type else CallError(default_type, failure.reason)
-    )
+    if failure.error_type:
+        return CallError(failure.error_type, failure.error_message)
+    return CallError(default_type, failure.reason)
 
 
 class EndedCall(NamedTuple):
@@ -264,10 +264,8 @@ def ended_call(
     first = event.seq, failure.timer, at_us, party.sender or sender_of(event.sender_id), is_restricted
     signals = [one for one in commit.signals if one.seq == event.seq and one.name != STOP]
     has_begun = bool(commit.steps or signals)
-    stamp_us, cause, _ = (
-        Setting(0, cause_of_call(call, event.sender_id, event.headers)) if event.seq else setting_of_timer(event.body)
-    )
-    continuation = earlier or Continuation(*first, 0, 0, False, -cause or stamp_us)
+    setting = Setting(0, cause_of_call(call, event.sender_id, event.headers)) if event.seq else setting_of_timer(event.body)
+    continuation = earlier or Continuation(*first, 0, 0, False, -setting.cause or setting.stamp_us)
     has_journal = has_begun or continuation.has_journal
     continuation = continuation._replace(failed_seq=event.seq, failed_us=now_us, has_journal=has_journal)
     is_started = call.kind == call_messages.CALL and not call.chain and is_handler_id(event.sender_id)

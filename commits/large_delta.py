@@ -16,6 +16,7 @@ from typing import Final, NamedTuple
 from trilogue.commits import byte_delta
 from trilogue.commits.byte_delta import ANCHOR_BYTES, BITS, PART_BYTES, WIDTHS, ByteMatch, Delta, matches_within, range_bytes
 from trilogue.values.large.large_fields import large_fields_of
+from trilogue.values.tables import flatbuffers
 from trilogue.values.tables.flatbuffers import field_at, number_at, target_of
 from trilogue.values.value_format import BIN32
 
@@ -25,15 +26,8 @@ BUFFERS_MAX: Final = 65_536  # Of one stream.
 _START: Final = b"\xff\xff\xff\xff"  # Of each message.
 _END: Final = _START + bytes(4)
 _LENGTH_BYTES: Final = {0xC6: 4, 0xC5: 2}  # Of msgpack's bin 32 and bin 16.
-# The numbers of types and fields in Arrow's Message.fbs.
-_DICTIONARY: Final = 2
+_DICTIONARY: Final = 2  # This and the next are types of messages in Arrow's Message.fbs.
 _BATCH: Final = 3
-_MESSAGE_TYPE: Final = 1
-_MESSAGE_HEADER: Final = 2
-_MESSAGE_BODY_BYTES: Final = 3
-_DICTIONARY_DATA: Final = 1
-_BATCH_NODES: Final = 1
-_BATCH_BUFFERS: Final = 2
 BUFFER_SEARCHES_MAX: Final = 2
 SHIFTED_BYTES_MIN: Final = 128
 SHIFTED_PARTS_MAX: Final = 64  # Of one buffer.
@@ -85,15 +79,13 @@ def buffers_in(packed: bytes, stream: range) -> list[ColumnBuffer]:
         while header_bytes := number_at("<I", view, at + 4):
             header, body = view[at + 8 : at + 8 + header_bytes], at + 8 + header_bytes
             message = target_of(header, 0)
-            at = body + _scalar("<Q", header, message, _MESSAGE_BODY_BYTES)
-            if (kind := _scalar("B", header, message, _MESSAGE_TYPE)) not in (_DICTIONARY, _BATCH):
+            at = body + _scalar("<Q", header, message, flatbuffers.MESSAGE_BODY_BYTES)
+            if (kind := _scalar("B", header, message, flatbuffers.MESSAGE_TYPE)) not in (_DICTIONARY, _BATCH):
                 continue
-            batch = target_of(header, field_at(header, message, _MESSAGE_HEADER))
-            if kind == _DICTIONARY:
-                batch = target_of(header, field_at(header, batch, _DICTIONARY_DATA))
-            lengths = frozenset(length for length, _ in _integer_pairs(header, batch, _BATCH_NODES))
+            batch = flatbuffers.batch_at(header, is_dictionary=kind == _DICTIONARY)
+            lengths = frozenset(length for length, _ in _integer_pairs(header, batch, flatbuffers.BATCH_NODES))
             done = body
-            for offset, size in _integer_pairs(header, batch, _BATCH_BUFFERS):
+            for offset, size in _integer_pairs(header, batch, flatbuffers.BATCH_BUFFERS):
                 if body + offset < done or (done := body + offset + size) > min(at, stream.stop) or len(buffers) >= BUFFERS_MAX:
                     return []
                 buffers.append(ColumnBuffer(range(body + offset, done), lengths))

@@ -9,6 +9,7 @@ nodes are removed when they are empty, and never merged. So its height follows t
 
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
 from itertools import takewhile
 from typing import Any, Final, NamedTuple
 
@@ -155,18 +156,15 @@ class TimerIndex(Timers):
         return TimerIndex(self.by_name.changed(name, timer), by_turn, count, size_bytes, next_place)
 
 
+@dataclass
 class UnreadTimers(Timers):
     """The timers in a log, except for the `dropped` ones. None of them is due before `first_us`."""
 
-    def __init__(self, first_us: int, dropped: Sequence[str] = ()) -> None:
-        self.first_us = first_us
-        self.dropped = dropped
+    first_us: int
+    dropped: Sequence[str] = ()
 
     def __bool__(self) -> bool:
         return True
-
-    def __eq__(self, other: object) -> bool:
-        return isinstance(other, UnreadTimers) and vars(self) == vars(other)
 
     def __len__(self) -> int:
         violated("timers were counted before their log was read")

@@ -340,10 +340,8 @@ def _derives(cls: Any) -> bool:
 
 def _fingerprint(value: Any) -> bytes | int:
     """Return the value's bytes, or its identity if it cannot be stored."""
-    if is_array(type(value)) and value.nbytes > COMPARED_ARRAY_BYTES_MAX:
-        return id(value)
-    if kind_of(type(value)):  # Encoding a table at each call would cost too much.
-        return id(value)
+    if kind_of(type(value)) or (is_array(type(value)) and value.nbytes > COMPARED_ARRAY_BYTES_MAX):
+        return id(value)  # Encoding it at each call would cost too much.
     try:
         return _values.dump(value, Memory(sorts_sets=True))
     except BadValue:

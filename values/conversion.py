@@ -66,8 +66,7 @@ def mismatch_of(error: pydantic.ValidationError) -> Mismatch:
         path, text = path[:-1], f"{UNEXPECTED_FIELD} {path[-1]!r:.100}"
     mismatch = Mismatch(text)
     mismatch.is_unexpected_field = is_unexpected_field
-    mismatch.within("".join(f".{part}" for part in path))
-    return mismatch
+    return mismatch.within("".join(f".{part}" for part in path))
 
 
 def _checked(validate: Callable[[Any], Any], value: Any) -> Any:

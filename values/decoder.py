@@ -244,7 +244,7 @@ class Decoder:
             return known
         if module == "numpy":
             arrays.load_numpy()
-        cls = (imported_class if memory.may_import else class_named)(tag, _is_storable)
+        cls = (imported_class if memory.may_import or memory.items is not None else class_named)(tag, _is_storable)
         if package is not None and not _is_expected(cls, hint, package):
             advice = "declare it in the type hint, or convert the value to a built-in type"
             raise BadValue(f"the class {cls.__module__}.{qualname} is not accepted here: {advice}")

@@ -4,6 +4,7 @@ import contextlib
 import copy
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
 from enum import Enum
 from functools import lru_cache
 from itertools import chain, repeat
@@ -112,60 +113,39 @@ def _is_same(one: Any, other: Any) -> bool:
     return bool(equal.all() if hasattr(equal, "all") else equal)
 
 
+@dataclass(slots=True, eq=False)
 class Encoder:
-    """Encodes one value. `is_careful` selects a slower mode, which also supports huge integers and invalid Unicode text.
+    """Encodes one value. It raises `FarTooLarge` once the data that it has built exceeds `bound_bytes`."""
 
-    With `tuples_as_lists`, a tuple that is nested only in lists and dicts becomes a list. With `may_declare`, an undeclared
-    instance that cannot be stored otherwise is stored as if its class were declared. It raises `FarTooLarge` once the data
-    that it has built exceeds `bound_bytes`.
-    """
+    memory: value_format.Memory
+    is_careful: bool = False
+    """Selects a slower mode, which also supports huge integers and invalid Unicode text."""
+    tuples_as_lists: bool = False
+    """Whether a tuple that is nested only in lists and dicts becomes a list."""
+    may_declare: bool = False
+    """Whether an undeclared instance that cannot be stored otherwise is stored as if its class were declared."""
+    bound_bytes: int = size_bounds.STATE_BOUND_BYTES
+    built_bytes: int = 0
+    """A lower bound of the size of the data so far. Code that discards data must subtract its size."""
+    checked: Any = None
+    """The latest data that is known to be within the bound."""
+    checked_packed: bytes | None = None
+    """That data in packed form, unless it is large."""
+    is_msgpack: bool = True
+    """Whether msgpack alone would have accepted the value."""
+    needs_overlay: bool = False
+    """Whether a custom serializer has lost something that no enclosing class has put into its ``overlay`` yet."""
+    omits_unset: bool = False
+    """Whether custom serializers leave out unset fields. That replaces the overlay where no class encloses them."""
+    placeholders: Placeholders | None = None
+    """If set, large buffers are collected here, and the data has ``large.size_bounds`` for them."""
 
-    __slots__ = (
-        "_bound_bytes",
-        "_is_careful",
-        "_may_declare",
-        "_memory",
-        "_tuples_as_lists",
-        "built_bytes",
-        "checked",
-        "checked_packed",
-        "is_msgpack",
-        "needs_overlay",
-        "omits_unset",
-        "placeholders",
-    )
-
-    def __init__(
-        self,
-        memory: value_format.Memory,
-        is_careful: bool = False,
-        tuples_as_lists: bool = False,
-        may_declare: bool = False,
-        bound_bytes: int = size_bounds.STATE_BOUND_BYTES,
-    ) -> None:
-        self._bound_bytes = bound_bytes
-        self.built_bytes = 0
-        """A lower bound of the size of the data so far. Code that discards data must subtract its size."""
-        self._memory = memory
-        self._is_careful = is_careful or memory.tags_all
-        self._tuples_as_lists = tuples_as_lists
-        self._may_declare = may_declare
-        self.checked: Any = None
-        """The latest data that is known to be within the bound."""
-        self.checked_packed: bytes | None = None
-        """That data in packed form, unless it is large."""
-        self.is_msgpack = True
-        """Whether msgpack alone would have accepted the value."""
-        self.needs_overlay = False
-        """Whether a custom serializer has lost something that no enclosing class has put into its ``overlay`` yet."""
-        self.omits_unset = False
-        """Whether custom serializers leave out unset fields. That replaces the overlay where no class encloses them."""
-        self.placeholders: Placeholders | None = None
-        """If set, large buffers are collected here, and the data has ``large.size_bounds`` for them."""
+    def __post_init__(self) -> None:
+        self.is_careful |= self.memory.tags_all
 
     def encode(self, value: Any, hint: Hint) -> Encoded:
         cls = type(value)
-        if cls in hint.exact and not self._is_careful:
+        if cls in hint.exact and not self.is_careful:
             return value, None
         if cls in DURABLE_CLASSES or cls in hint.durable:
             return self._collection(value, hint)
@@ -177,9 +157,9 @@ class Encoder:
                 return bytes(value), None
             if cls in (msgpack.ExtType, msgpack.Timestamp):
                 return value, None
-            if (cls is dict or cls is list) and not self._memory.tags_all and self._is_data(value):
+            if (cls is dict or cls is list) and not self.memory.tags_all and self._is_data(value):
                 return value, None
-            if cls is tuple and self._tuples_as_lists:
+            if cls is tuple and self.tuples_as_lists:
                 value, cls = [*value], list
         elif hint.is_tagged:
             return self._tagged(value, hint)
@@ -212,12 +192,12 @@ class Encoder:
                 return encoded
         if hint.is_custom and cls in PRIMITIVES and value is not None and any(map(is_secret_class, hint.by_class)):
             marks = marks_for(True)  # Its reader's validators will make it a secret.
-        is_implied = hint.implied.get(type(data)) is cls and not hint.is_custom and not self._memory.tags_all
+        is_implied = hint.implied.get(type(data)) is cls and not hint.is_custom and not self.memory.tags_all
         if is_implied and not (hint.is_ambiguous and cls in type_hints.COLLECTIONS):
             return data, None if detail is None and not marks else [None, detail, marks]
         tag = TAGS.get(cls)
         if tag is None:
-            self._memory.classes[tag := name_of(cls)] = cls
+            self.memory.classes[tag := name_of(cls)] = cls
             if option.cls is not cls:
                 if added := stand_in_detail(cls):
                     detail = {**(detail or {}), **added}
@@ -229,17 +209,17 @@ class Encoder:
         """Encode an instance whose contents have raised this error in another way, if there is one."""
         if option.cls in PRIMITIVES and type(value) not in PRIMITIVES:  # The hint does not ask for a subclass's attributes.
             return self.encode(_base_value(value, option.cls), hint)
-        may_declare = option is UNDECLARED and self._may_declare and not isinstance(error, FarTooLarge | RecursionError)
+        may_declare = option is UNDECLARED and self.may_declare and not isinstance(error, FarTooLarge | RecursionError)
         return self._as_declared(value) if may_declare else None
 
     def _count(self, size_bytes: int) -> None:
         self.built_bytes += size_bytes
-        if self.built_bytes > self._bound_bytes:
+        if self.built_bytes > self.bound_bytes:
             raise FarTooLarge(self.built_bytes)
 
     def _is_data(self, value: Any) -> bool:
         try:
-            size_bytes = len(packed := size_bounds.pack_bounded(value, self._bound_bytes))
+            size_bytes = len(packed := size_bounds.pack_bounded(value, self.bound_bytes))
         except TypeError, ValueError, OverflowError:
             return False
         self._count(size_bytes - size_bytes // 8)  # See ``size_bounds`` on floats.
@@ -248,7 +228,7 @@ class Encoder:
         return True
 
     def _cells(self, cells: list[Any]) -> tuple[list[Any], Any] | None:
-        if self._is_careful:
+        if self.is_careful:
             return None
         built_bytes = self.built_bytes
         if (dumped := dump_cells(cells, self._count)) is None:
@@ -257,15 +237,15 @@ class Encoder:
 
     def _tagged(self, value: Any, hint: Hint) -> Encoded:
         """Check the value against its hint, but encode it for a reader that lacks the hint, if that is possible."""
-        if self._memory.items is not None:  # A state is not checked, because a stored one may have anything here.
+        if self.memory.items is not None:  # A state is not checked, because a stored one may have anything here.
             return self.encode(value, ANY)
         untagged, has_serializers = _untagged(hint)
         value = value if hint.option_for(type(value)) else _converted(value, hint)
         encoded = self.encode(value, untagged)
-        memory = copy.copy(self._memory)
+        memory = copy.copy(self.memory)
         memory.tags_all |= has_serializers
         with contextlib.suppress(value_format.BadValue):
-            encoded = Encoder(memory, self._is_careful, may_declare=True, bound_bytes=self._bound_bytes).encode(value, ANY)
+            encoded = Encoder(memory, self.is_careful, may_declare=True, bound_bytes=self.bound_bytes).encode(value, ANY)
         return encoded
 
     def _collection(self, value: Any, hint: Hint) -> Encoded:
@@ -273,12 +253,12 @@ class Encoder:
         option = hint.by_class.get(type(view)) or (UNDECLARED if hint.is_any else None)
         if option is None:
             return self.encode(view._plain_copy(), hint)
-        if self._memory.items is None:
+        if self.memory.items is None:
             data, detail, marks = self._contents(view._plain_copy(), view._plain, option)
         else:
-            view = view._written_as(self._memory.items.declared(option.parts), self._memory.unknown)
-            if self._memory.pack_root is not None:
-                if self._is_careful:
+            view = view._written_as(self.memory.items.declared(option.parts), self.memory.unknown)
+            if self.memory.pack_root is not None:
+                if self.is_careful:
                     view._flush()  # Raise an item's error here, where it gets the collection's path.
                 return view, None
             data, detail, marks = view._inlined()
@@ -297,11 +277,11 @@ class Encoder:
             buffer, detail = arrays.dump_array(value)
             return self._bytes_of(buffer), [value_format.ARRAY, detail, None]
         items, detail = arrays.dump_objects(value, self._count)
-        outer, self._tuples_as_lists = self._tuples_as_lists, False
+        outer, self.tuples_as_lists = self.tuples_as_lists, False
         try:
             data, marks = self._cells(items) or self._each(items, repeat(ANY))
         finally:
-            self._tuples_as_lists = outer
+            self.tuples_as_lists = outer
         return data, [value_format.ARRAY, detail, marks]
 
     def _table(self, value: Any, hint: Hint) -> Encoded:
@@ -322,11 +302,11 @@ class Encoder:
                 named.append(part)
             return [data, bare_mark(data, mark)]
 
-        outer, self._tuples_as_lists = self._tuples_as_lists, False
+        outer, self.tuples_as_lists = self.tuples_as_lists, False
         try:
             data = dump_table(value, encode, self._bytes_of)
         finally:
-            self._tuples_as_lists = outer
+            self.tuples_as_lists = outer
         return data, [value_format.TABLE, kind_of(type(value)), held_marks(named) or None]
 
     def _pandas_scalar(self, value: Any, hint: Hint) -> Encoded:
@@ -352,7 +332,7 @@ class Encoder:
             return None
         if type_hints.is_record(cls) and (record := record_of(cls, cls, True)).others_of(value) and not record.initializers:
             return None  # Nothing would restore its other attributes.
-        self._may_declare = False
+        self.may_declare = False
         try:
             data, mark = self.encode(value, type_hints.hint_of(cls))
         except FarTooLarge:
@@ -360,15 +340,15 @@ class Encoder:
         except value_format.BadValue:
             return None
         finally:
-            self._may_declare = True
+            self.may_declare = True
         self.is_msgpack = False
-        self._memory.classes[name := name_of(cls)] = cls
+        self.memory.classes[name := name_of(cls)] = cls
         return data, [value_format.DECLARED, [name, mark], None]
 
     def _serialized(self, value: Any, hint: Hint) -> tuple[Any, Any] | None:
         output = (serialized(value, hint, omits_unset=True) if self.omits_unset else None) or serialized(value, hint)
         if output is not None and type(value) not in PRIMITIVES:
-            self._memory.has_attributes = True
+            self.memory.has_attributes = True
             self.needs_overlay |= overlay_of(value) != overlay_of(output[1])
         return output
 
@@ -390,7 +370,7 @@ class Encoder:
             return data, None, marks
         if cls is dict:
             return self._mapping(value, option)
-        outer, self._tuples_as_lists = self._tuples_as_lists, self._tuples_as_lists and isinstance(value, dict | list)
+        outer, self.tuples_as_lists = self.tuples_as_lists, self.tuples_as_lists and isinstance(value, dict | list)
         self.is_msgpack &= isinstance(value, _MSGPACK_BASES)
         try:
             if cls not in TAGS and type_hints.is_record(cls):
@@ -403,7 +383,7 @@ class Encoder:
                 return value.item(), None, None
             return self._derived(value, cls, option)
         finally:
-            self._tuples_as_lists = outer
+            self.tuples_as_lists = outer
 
     def _primitive(self, value: Any) -> tuple[Any, Any, Any]:
         if type(value) is int and not -(1 << 63) <= value < 1 << 64:
@@ -426,9 +406,9 @@ class Encoder:
             detail |= pairs or {}
         elif base in type_hints.COLLECTIONS:
             items = [*base.__iter__(value)]
-            if self._memory.sorts_sets and base in (set, frozenset):
+            if self.memory.sorts_sets and base in (set, frozenset):
                 built_bytes = self.built_bytes
-                size_bounds.checked_size(items, self._bound_bytes)  # The keys are copies.
+                size_bounds.checked_size(items, self.bound_bytes)  # The keys are copies.
                 items.sort(key=lambda item: repr(self.encode(item, option.part(0))))
                 self.built_bytes = built_bytes
             data, marks = self._items(items, option, cls)
@@ -465,7 +445,7 @@ class Encoder:
 
     def _items(self, items: Sequence[Any], option: Option, cls: type) -> Encoded:
         self._count(len(items))
-        if not (option.is_fixed or self._is_careful) and option.parts and option.parts[0].exact.issuperset(map(type, items)):
+        if not (option.is_fixed or self.is_careful) and option.parts and option.parts[0].exact.issuperset(map(type, items)):
             return items, None
         return self._each(items, item_hints(cls, option, len(items)))
 
@@ -488,13 +468,13 @@ class Encoder:
         key_hint = option.part(0)
         hint = option.part(1)
         members = {} if option.parts else type_hints.members_of(option.source)
-        has_plain_keys = not self._is_careful and key_hint.exact.issuperset(map(type, value))
+        has_plain_keys = not self.is_careful and key_hint.exact.issuperset(map(type, value))
         if has_plain_keys and not members and hint.exact.issuperset(map(type, value.values())):
             return value, None, None
         names = [*value]
-        outer, self._tuples_as_lists = self._tuples_as_lists, False
+        outer, self.tuples_as_lists = self.tuples_as_lists, False
         keys, key_marks = (names, None) if has_plain_keys else self._each(names, repeat(key_hint), names)
-        self._tuples_as_lists = outer
+        self.tuples_as_lists = outer
         items, marks = self._each(value.values(), (members.get(key, hint) for key in names) if members else repeat(hint), names)
         both = [key_marks, marks] if key_marks or marks else None
         if has_plain_keys or (PRIMITIVES.issuperset(map(type, keys)) and len({*keys}) == len(keys)):
@@ -505,7 +485,7 @@ class Encoder:
     def _fields(self, fields: dict[str, Any], hints: dict[str, Hint]) -> tuple[dict[str, Any], dict[Any, value_format.Mark]]:
         data = {}
         marks = {}
-        is_careful = self._is_careful
+        is_careful = self.is_careful
         for name, hint in hints.items():
             if name in fields:
                 data[name] = one = fields[name]
@@ -535,7 +515,7 @@ class Encoder:
                 detail = self._record_detail(value, record)
             is_initialized = record.initializers and "complete" not in detail
             if len(fields) > len(data) or is_initialized or (record.has_slots and not record.is_closed):
-                self._memory.has_attributes |= record.is_declared
+                self.memory.has_attributes |= record.is_declared
         if self.needs_overlay and (overlay := overlay_of(value)) is not None:
             marks[value_format.OVERLAY] = [None, overlay, None]
         self.needs_overlay = outer
@@ -543,7 +523,7 @@ class Encoder:
             marks |= held_marks(value, names)
         if record.is_root and output is None:
             return data["root"], detail or None, marks
-        if (unknown := self._memory.unknown.get(id(value))) and type(data) is dict:
+        if (unknown := self.memory.unknown.get(id(value))) and type(data) is dict:
             for name, raw in unknown[1].items():
                 if name == FORMER:
                     detail |= {"former": raw.data} if output is None else {}
@@ -554,7 +534,7 @@ class Encoder:
 
     def _splits(self, value: Any, record: RecordSchema) -> bool:
         """Whether a class's own serializers are bypassed, because they would write its durable collections in full."""
-        if self._memory.pack_root is None or not any(hint.durable for hint in record.hints.values()):
+        if self.memory.pack_root is None or not any(hint.durable for hint in record.hints.values()):
             return False
         built_bytes = self.built_bytes
         try:

@@ -11,7 +11,7 @@ from trilogue.values.large.size_bounds import STATE_BOUND_BYTES, pack_bounded, p
 from trilogue.values.scalars import SCALARS
 from trilogue.values.shortcuts import Shortcut, shortcut_for
 from trilogue.values.type_hints.hints import ANY, CLASSES_CACHED_MAX, Hint, Option, is_record, members_of
-from trilogue.values.type_hints.models import hints_within, record_of
+from trilogue.values.type_hints.models import has_varying_defaults, hints_within, record_of
 from trilogue.values.value_format import PRIMITIVES, Memory, join, pack_exact, split
 
 
@@ -26,8 +26,6 @@ class HintedItemCodec:
             return NotImplemented
         return self is other or (self._hint.source, self._hint.variables) == (other._hint.source, other._hint.variables)
 
-    __hash__ = None  # type: ignore[assignment]
-
     @cached_property
     def _shortcut(self) -> Shortcut:
         return shortcut_for(self._hint)
@@ -41,8 +39,7 @@ class HintedItemCodec:
 
     @cached_property
     def has_varying_defaults(self) -> bool:
-        options = (one for hint in hints_within(self._hint, enters_records=True) for one in hint.options)
-        return any(is_record(one.cls) and record_of(one.cls, one.source, True).varying for one in options)
+        return has_varying_defaults(self._hint)
 
     def may_draw(self, packed: bytes) -> bool:
         data, _ = split(packed)
@@ -107,8 +104,6 @@ class HintedCodecs:
 
     def __eq__(self, other: object) -> bool:
         return self is other or (isinstance(other, HintedCodecs) and self._codecs == other._codecs)
-
-    __hash__ = None  # type: ignore[assignment]
 
     def declared(self, hints: tuple[Hint, ...]) -> HintedCodecs:
         return _codecs_of(hints)

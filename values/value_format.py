@@ -35,8 +35,9 @@ import re
 import zlib
 from collections import deque
 from collections.abc import Callable
+from dataclasses import dataclass, field
 from io import BytesIO
-from typing import Any, Final, Literal, NamedTuple
+from typing import Any, Final, Literal, NamedTuple, Self
 
 import msgpack
 
@@ -72,7 +73,7 @@ _UNCOMPRESSED_MARK_BYTES_MAX: Final = 256
 _MARK_BYTES_MAX: Final = 64 << 20
 _READ_BYTES: Final = 16 << 10  # The default buffer of 1 MiB is slow to create.
 
-pack_small = msgpack.Packer(strict_types=True).pack
+pack_small: Callable[[Any], bytes] = msgpack.Packer(strict_types=True).pack
 """Like `pack_exact`, but it is faster and keeps its largest buffer. It runs no Python code, so threads can share it."""
 
 
@@ -82,7 +83,7 @@ class BadValue(UsageError):
     path = ""
     is_unexpected_field = False  # If so, another version of the class may accept the value.
 
-    def within(self, part: str) -> BadValue:
+    def within(self, part: str) -> Self:
         """Prepend a field name or an index to the error's path, and return this error."""
         self.path = part + self.path
         return self
@@ -114,60 +115,37 @@ type UnknownFields = dict[int, tuple[Any, dict[str, Raw]]]
 """The instances that have unknown fields, and those fields, by the `id` of the instance."""
 
 
+@dataclass(slots=True, eq=False, kw_only=True)
 class Memory:
     """State that is shared between decoding one value and encoding it again.
 
     It caches classes by their stored names. It also keeps *unknown fields*: stored fields that a class no longer defines.
     """
 
-    __slots__ = (
-        "classes",
-        "draws",
-        "has_attributes",
-        "has_collections",
-        "items",
-        "may_import",
-        "pack_root",
-        "package",
-        "sorts_sets",
-        "tags_all",
-        "unknown",
-    )
+    items: Any = None
+    """If the value is part of a state: the `Codecs` with which its durable collections decode their items when used."""
+    may_import: bool = False
+    """Whether a worker has written the data, so that the decoder may import the modules of its classes. `items` implies it."""
+    pack_root: Callable[[Any], bytes] | None = None
+    """If set, the encoder leaves durable collections in the data, and this function packs that."""
+    sorts_sets: bool = False
+    """Whether the items of sets are sorted, so that equal values have equal bytes in all processes."""
+    package: str | None = None
+    """If set, the data is untrusted.
 
-    def __init__(
-        self,
-        *,
-        sorts_sets: bool = False,
-        package: str | None = None,
-        tags_all: bool = False,
-        may_import: bool = False,
-        items: Any = None,
-        unknown: UnknownFields | None = None,
-    ) -> None:
-        self.items = items
-        """If the value is part of a state: the `Codecs` with which its durable collections decode their items when used."""
-        self.may_import = may_import or items is not None
-        """Whether a worker has written the data, so that the decoder may import the modules of its classes."""
-        self.pack_root: Callable[[Any], bytes] | None = None
-        """If set, the encoder leaves durable collections in the data, and this function packs that."""
-        self.sorts_sets = sorts_sets
-        """Whether the items of sets are sorted, so that equal values have equal bytes in all processes."""
-        self.package = package
-        """If set, the data is untrusted.
-
-        The decoder then instantiates only classes of this top-level package, and subclasses of the classes in type hints.
-        """
-        self.tags_all = tags_all
-        """Whether even built-in types are named, so that a reader cannot take a value for the output of its serializer."""
-        self.has_attributes = False
-        """Whether an instance of a declared class may have had attributes that are not stored."""
-        self.has_collections = False
-        """Whether the decoder has built a durable collection that was stored within the value."""
-        self.classes: dict[str, type] = {}
-        self.draws = 0
-        """How often the decoder has supplied a missing field whose value may differ the next time."""
-        self.unknown = {} if unknown is None else unknown
-        """A state shares this table with all its durable collections, so that an instance can move between them."""
+    The decoder then instantiates only classes of this top-level package, and subclasses of the classes in type hints.
+    """
+    tags_all: bool = False
+    """Whether even built-in types are named, so that a reader cannot take a value for the output of its serializer."""
+    has_attributes: bool = field(default=False, init=False)
+    """Whether an instance of a declared class may have had attributes that are not stored."""
+    has_collections: bool = field(default=False, init=False)
+    """Whether the decoder has built a durable collection that was stored within the value."""
+    classes: dict[str, type] = field(default_factory=dict, init=False)
+    draws: int = field(default=0, init=False)
+    """How often the decoder has supplied a missing field whose value may differ the next time."""
+    unknown: UnknownFields = field(default_factory=dict)
+    """A state shares this table with all its durable collections, so that an instance can move between them."""
 
 
 def over_limit_text(what: str, size_bytes: int) -> str:
@@ -204,17 +182,14 @@ def join(data: Any, mark: Mark, *, sealed: bool = False, pack: Callable[[Any], b
 
     With an annotation, plain msgpack can read the result only if `data` is a non-empty dict and `sealed` is false.
     """
-    packed: bytes
     if mark is None:
-        packed = pack(data)
-    elif sealed or type(data) is not dict or not data:
-        packed = SEALED + pack([data, pack_mark(mark)])
-    else:
-        entries = pack(data)
-        header_bytes = 1 if len(data) < 16 else 3 if len(data) < 1 << 16 else 5
-        shadow = pack_small(next(iter(data))) + pack_small(pack_mark(mark))
-        packed = _MAP32 + (len(data) + 1).to_bytes(4) + shadow + memoryview(entries)[header_bytes:]
-    return packed
+        return pack(data)
+    if sealed or type(data) is not dict or not data:
+        return SEALED + pack([data, pack_mark(mark)])
+    entries = pack(data)
+    header_bytes = 1 if len(data) < 16 else 3 if len(data) < 1 << 16 else 5
+    shadow = pack_small(next(iter(data))) + pack_small(pack_mark(mark))
+    return _MAP32 + (len(data) + 1).to_bytes(4) + shadow + memoryview(entries)[header_bytes:]
 
 
 def split(packed: bytes, ext_hook: Callable[[int, bytes], Any] = msgpack.ExtType) -> tuple[Any, Mark]:

@@ -22,7 +22,7 @@ The body of an actor's timer is a call without its cause. The `Party` that has s
 
 import contextlib
 import json
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from hashlib import blake2b
 from numbers import Integral
@@ -46,7 +46,8 @@ COMPARE: Final = 5
 type ActorId = str | int | UUID
 _ID_MAX: Final = 10**255
 type Arguments = Mapping[str, bytes | str]
-_pack = msgpack.Packer().pack  # Threads can share this packer, because it runs no Python code for these types.
+# Threads can share this packer, because it runs no Python code for these types.
+_pack: Callable[[Any], bytes] = msgpack.Packer().pack
 _new = tuple.__new__
 _pack_any_text = msgpack.Packer(unicode_errors="surrogatepass").pack
 
@@ -103,8 +104,7 @@ _WITH_CAUSE: Final = bytes(_pack([0] * (CALL_ITEMS_MIN + 1))[:1])
 
 def pack_call(kind: int, method: str, arguments: Arguments, is_json: bool = False, detail: Any = None, cause: int = 0) -> bytes:
     fields = (kind, method, arguments, is_json, detail, cause) if cause else (kind, method, arguments, is_json, detail)
-    body: bytes = _pack(fields)
-    return body
+    return _pack(fields)
 
 
 def unpack_call(body: bytes) -> CallMessage | None:
@@ -134,8 +134,7 @@ def kind_and_method(body: bytes) -> bytes:
 
 
 def pack_comparison(first: bytes, second: bytes) -> bytes:
-    body: bytes = _pack((COMPARE, first, second))
-    return body
+    return _pack((COMPARE, first, second))
 
 
 def unpack_comparison(body: bytes) -> tuple[CallMessage, CallMessage] | None:
@@ -192,8 +191,7 @@ class Setting(NamedTuple):
 
 
 def pack_timer(call: CallMessage, party: Party, setting: Setting) -> bytes:
-    body: bytes = msgpack.packb((*call[:CALL_ITEMS_MIN], party, *setting))
-    return body
+    return _pack((*call[:CALL_ITEMS_MIN], party, *setting))
 
 
 def party_of_timer(body: bytes) -> Party | None:

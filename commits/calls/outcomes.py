@@ -230,10 +230,9 @@ class Cancellation(IntEnum):
     STOPPED = 3  # It had begun. A commit has a stop for such a call instead (``commits.long_calls``).
 
 
+_NOT_BEGUN: Final = Failure(CallTimeout.__name__, "the call had not begun when its caller's timeout ended")
 _OUTCOMES: Final[dict[int, bytes]] = {
-    Cancellation.TIMED_OUT: Failure(
-        CallTimeout.__name__, "the call had not begun when its caller's timeout ended"
-    ).to_outcome(),
+    Cancellation.TIMED_OUT: _NOT_BEGUN.to_outcome(),
     Cancellation.REQUESTED: handler_sessions.CANCELLED_OUTCOME,
     Cancellation.STOPPED: handler_sessions.STOPPED_OUTCOME,
 }

@@ -9,6 +9,7 @@ cronsim only matches local times, because its own handling of clock changes depe
 """
 
 import math
+from bisect import bisect_left
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta, tzinfo
 from typing import Any, Final, NamedTuple
@@ -124,13 +125,8 @@ def _unix_times_s(local: datetime, zone: tzinfo) -> tuple[int, int]:
 def _change_s(zone: tzinfo, before_s: int, after_s: int) -> int:
     """Return the first second that has the zone's new offset. The clocks must change once between the two times."""
     offset = datetime.fromtimestamp(before_s, zone).utcoffset()
-    while after_s - before_s > 1:
-        middle_s = (before_s + after_s) // 2
-        if datetime.fromtimestamp(middle_s, zone).utcoffset() == offset:
-            before_s = middle_s
-        else:
-            after_s = middle_s
-    return after_s
+    times_s = range(before_s, after_s)
+    return before_s + bisect_left(times_s, True, key=lambda time_s: datetime.fromtimestamp(time_s, zone).utcoffset() != offset)
 
 
 class Schedule(NamedTuple):
@@ -187,9 +183,8 @@ def new_schedule(
     """Validate the arguments of a `schedule` method. Raises `UsageError` or `InvalidRange`."""
     given = {key for key, value in (("after", after), ("at", at), ("every", every), ("cron", cron)) if value is not None}
     if len(given) != 1 and given not in ({"after", "every"}, {"at", "every"}):
-        raise UsageError(
-            "a schedule needs one of after=, at=, every= and cron=; with every=, after= or at= sets the first time"
-        )
+        text = "a schedule needs one of after=, at=, every= and cron="
+        raise UsageError(f"{text}; with every=, after= or at= sets the first time")
     repeats = every is not None or cron is not None
     if type(merge) is not bool or (merge and not repeats):
         raise UsageError(f"merge={merge!r:.100}: pass True or False, and only together with every= or cron=")

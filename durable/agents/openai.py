@@ -67,9 +67,8 @@ async def run_agent(
     if not isinstance(ctx, Context):
         raise UsageError(f"run_agent takes the method's Context first, not {type(ctx).__name__}")
     if in_step.get():
-        raise UsageError(
-            "run_agent makes its own steps: call it outside `ctx.once`, or give the tool that calls it @with_context"
-        )
+        advice = "call it outside `ctx.once`, or give the tool that calls it @with_context"
+        raise UsageError(f"run_agent makes its own steps: {advice}")
     streams = stream and ctx._call.runner is not None
     return await openai_runner.run(ctx, agent, input, name if name is None else check_name("run", name), streams, options)
 

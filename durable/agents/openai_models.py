@@ -25,6 +25,7 @@ import re
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import aclosing, suppress
 from contextvars import ContextVar
+from dataclasses import dataclass, field
 from functools import partial
 from json import JSONDecodeError
 from typing import Any, Final
@@ -60,17 +61,17 @@ _UNFINISHED: Final = ("failed", "incomplete", "cancelled")
 _OPTIONAL_FIELDS: Final = ("response_id", "request_id", "raw_usage", "checkpoint_reason", "end_turn")
 
 
+@dataclass(eq=False)
 class StreamedCall:
     """One call of a model. `respond` must be the work of a step with the policy `retry`, so that a retry discards its text."""
 
-    def __init__(self, model: Model, arguments: tuple[Any, ...], options: dict[str, Any], emit: Callable[[str], None]) -> None:
-        self.retry = RetryPolicy(1, first_delay_s=FIRST_DELAY_S, max_delay_s=DELAY_S_MAX)
-        self._model = model
-        self._arguments = arguments
-        self._options = options
-        self._emit = emit
-        self._streams = True
-        self._requests = 0  # Those that have failed, including the client's own retries.
+    _model: Model
+    _arguments: tuple[Any, ...]
+    _options: dict[str, Any]
+    _emit: Callable[[str], None]
+    retry: RetryPolicy = field(default_factory=lambda: RetryPolicy(1, first_delay_s=FIRST_DELAY_S, max_delay_s=DELAY_S_MAX))
+    _streams: bool = True
+    _requests: int = 0  # Those that have failed, including the client's own retries.
 
     async def respond(self) -> ModelResponse:
         if self._streams and (response := await self._streamed()) is not None:
@@ -359,9 +360,9 @@ async def _record(run: AgentRun, respond: Callable[[], Awaitable[ModelResponse]]
 
 
 def _as_json(item: object) -> object:
-    return (
-        item.model_dump(mode="json", by_alias=True, exclude_unset=True, warnings=False) if isinstance(item, BaseModel) else item
-    )
+    if not isinstance(item, BaseModel):
+        return item
+    return item.model_dump(mode="json", by_alias=True, exclude_unset=True, warnings=False)
 
 
 def _unvalidated(cls: Any, **fields: Any) -> Any:

@@ -283,18 +283,15 @@ def _begin(
     ctx: Context, agent: Agent[Any], input: Any, options: dict[str, Any], name: str | None, *, streams: bool
 ) -> AgentRun:
     _check_replayable(agent)
-    parent = _parent_name()
+    outer = current_part()
+    parent = "" if outer is None else outer.run.id.step_name(outer.label)
     prompt = text_of([parent, agent.name, input])
     inputs = RunInputs(agent.name, prompt, details_of(agent, options), setup_of(agent, options), text_of(input))
     # What a guardrail blocks in the outer run may be this run's text.
-    is_guarded = (outer := current_part()) is not None and (outer.is_guarded or outer.run.holds_text)
+    is_guarded = outer is not None and (outer.is_guarded or outer.run.holds_text)
     begun = AgentRun.begin(ctx, inputs, None if name is None else parent + name, streams=streams and not is_guarded)
     begun.is_guarded = is_guarded
     return begun
-
-
-def _parent_name() -> str:
-    return "" if (part := current_part()) is None else part.run.id.step_name(part.label)
 
 
 class _DurableRunner(AgentRunner):

@@ -99,16 +99,13 @@ class RunIds:
         self.attempt = attempt
         self._ids: set[RunId] = set()
         self._counts = Counter[str]()
-        lookup = attempt.premises.lookup
-        for entry in attempt.journal.entries:
-            if entry.kind in (REQUESTED, RETURNED) and (id := _id_in(entry.subject)) and id not in self._ids:
-                self._ids.add(id)
-                lookup.add(self._record_of(id, entry.subject))
         # A run has an id but no step during its guardrails. Without a record, it would replace that of a run within them.
-        for entry in attempt.journal.entries:
-            if entry.kind == Kind.RUN and (id := _id_in(subject := f" [{entry.subject!s}]")) and id not in self._ids:
+        entries = attempt.journal.entries
+        steps = [one.subject for one in entries if one.kind in (REQUESTED, RETURNED)]
+        for subject in (*steps, *(f" [{one.subject!s}]" for one in entries if one.kind == Kind.RUN)):
+            if (id := _id_in(subject)) and id not in self._ids:
                 self._ids.add(id)
-                lookup.add(self._record_of(id, subject))
+                attempt.premises.lookup.add(self._record_of(id, subject))
 
     def _record_of(self, id: RunId, first_request: Subject) -> Record:
         journal = self.attempt.journal
@@ -298,9 +295,8 @@ def with_context[**P, T](function: Callable[Concatenate[Context, P], Awaitable[T
     Raises `UsageError` if the function is not async, or is called outside of `run_agent`.
     """
     if not inspect.iscoroutinefunction(function):
-        raise UsageError(
-            "@with_context takes an `async def` function: put it below @function_tool, or the guardrail's decorator"
-        )
+        advice = "put it below @function_tool, or the guardrail's decorator"
+        raise UsageError(f"@with_context takes an `async def` function: {advice}")
     signature = signature_of(function)
     first, others = next(iter(signature.parameters.values()), None), [*signature.parameters.values()][1:]
     if first is None or not (first.annotation in (first.empty, Context) or str(first.annotation).split(".")[-1] == "Context"):

@@ -129,13 +129,9 @@ def _check_of_rules(rules: str) -> ScalarCheck | None:
     return None
 
 
-def check_of_format(name: str) -> ScalarCheck | None:
-    """Return the check for a `format`, or None if it has none."""
-    return _check_of_format(name) if name in _FORMATS else None
-
-
 @cache
-def _check_of_format(name: str) -> ScalarCheck:
+def check_of_format(name: str) -> ScalarCheck:
+    """Return the check for one of the `_FORMATS`."""
     item: Any = _FORMATS[name]
     return ScalarCheck(pydantic.TypeAdapter(list[item]).validate_json)
 
@@ -188,7 +184,7 @@ class SchemaCheck:
             check = None if kind is Number and schema[SCALAR] == {"type": "float"} else check_of_rules(schema[SCALAR])
         elif keyword == "pattern" and kind is str and SCALAR not in schema:
             check = check_of_rules({"type": "str", "pattern": schema[keyword]})
-        elif keyword == "format" and kind is str:
+        elif keyword == "format" and kind is str and schema[keyword] in _FORMATS:
             check = check_of_format(schema[keyword])
         if check is not None and check.may_backtrack and self._must_be_quick:
             raise MayBeSlow

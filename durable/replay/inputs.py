@@ -97,9 +97,9 @@ class Inputs:
         if stored.arguments != IN_PARTS:
             return self._difference_from_old(work, stored, exempt)
         assert stored.digest is not None
-        if stored == _of_numbers(work) or not (
-            changes := self._reader.read(work, *exempt, self._is_alone(), stored.digest).changes()
-        ):
+        if stored == _of_numbers(work):
+            return None
+        if not (changes := self._reader.read(work, *exempt, self._is_alone(), stored.digest).changes()):
             return None
         shown = changes[:CHANGES_SHOWN_MAX]
         recorded = ", ".join(f"{one.label}={one.recorded}" for one in shown if one.recorded is not None)
@@ -115,9 +115,9 @@ class Inputs:
         else:
             differs = stored.arguments and differs_from_checksum(work, stored.arguments, self._surroundings)
             labels, recorded = [] if differs else None, "other inputs, of which its record has only a checksum"
-        return (
-            None if labels is None else _changed(labels, recorded, self._reader.read(work, *exempt, self._is_alone()).preview)
-        )
+        if labels is None:
+            return None
+        return _changed(labels, recorded, self._reader.read(work, *exempt, self._is_alone()).preview)
 
 
 def _of_numbers(work: partial[Any]) -> StoredInputs | None:

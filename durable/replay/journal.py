@@ -165,8 +165,7 @@ class JournalEntry:
         """Return the stored form, or None for a step's large result."""
         if type(self.value) is StepResult and len(self.value.packed) > LARGE_RESULT_BYTES:
             return None
-        packed: bytes = pack((self.kind, self.subject, self.place, self.value))
-        return packed
+        return pack((self.kind, self.subject, self.place, self.value))
 
     def result_parts(self) -> list[bytes | memoryview]:
         """Return the stored form of a step's result in parts, without copying that result."""

@@ -193,9 +193,9 @@ class _TaskFactory:
 
     def _create_lazily(self, loop: asyncio.AbstractEventLoop, work: Any, options: dict[str, Any]) -> Any:
         options.pop("eager_start", None)
-        return (
-            self._factory(loop, work, **options) if self._is_used(loop, options) else asyncio.Task(work, loop=loop, **options)
-        )
+        if self._is_used(loop, options):
+            return self._factory(loop, work, **options)
+        return asyncio.Task(work, loop=loop, **options)
 
     def _create_branch(
         self, loop: asyncio.AbstractEventLoop, work: Any, options: dict[str, Any], scope: Scope, parent: Branch

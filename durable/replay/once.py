@@ -18,6 +18,7 @@ import random
 from collections.abc import Awaitable, Callable, Container, Hashable, Mapping
 from contextlib import suppress
 from contextvars import Context, ContextVar
+from dataclasses import dataclass
 from functools import cache, cached_property, partial
 from types import FunctionType
 from typing import TYPE_CHECKING, Any, Final
@@ -93,17 +94,12 @@ async def await_next_run(failed: FailedRun) -> None:
         timer.cancel()
 
 
+@dataclass(slots=True, eq=False)
 class OwnWork:
-    """The work of a step that trilogue itself makes. Its name says all about it, so its inputs are not compared.
+    """The work of a step that trilogue itself makes. Its name says all about it, so its inputs are not compared."""
 
-    If it runs a function of the program for an agent, `program` has that function and the agent's context.
-    """
-
-    __slots__ = ("function", "program")
-
-    def __init__(self, function: Callable[[], Any], program: tuple[Any, Any] | None = None) -> None:
-        self.function = function
-        self.program = program
+    function: Callable[[], Any]
+    program: tuple[Any, Any] | None = None  # If it runs a function of the program for an agent: that, and the agent's context.
 
 
 async def perform(work: OwnWork) -> Any:

@@ -131,7 +131,7 @@ class _Collection(ABC):
     def _open(self, base: Flushed, codecs: Codecs | None = None, unknown: UnknownFields | None = None) -> None:
         self._codecs = codecs
         self._flushed_bytes = 0  # What `_dump` has returned since the latest `_flush` began.
-        self._memory = Memory(items=codecs, unknown=unknown)
+        self._memory = Memory(items=codecs, unknown={} if unknown is None else unknown)
         self._owners: dict[Any, Any] = {}  # The result of `ItemCodec.owners` for the items that were read, by slot or key.
         self._attach(base)
 

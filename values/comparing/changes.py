@@ -110,10 +110,9 @@ def _kind_of(cls: Any) -> _Kind | None:
         if len(names) > 1 and all(one.init for one in fields(cls)):
             return _Kind(attrgetter(*names))
         return _Kind(lambda one: [getattr(one, name, None) for name in names])
-    is_mutable_table = kind_of(cls).startswith(("pandas", "polars"))
-    return (
-        _Kind(_checksum, lambda _: (), attrgetter("items")) if is_mutable_table or is_array(cls) or cls is bytearray else None
-    )
+    if kind_of(cls).startswith(("pandas", "polars")) or is_array(cls) or cls is bytearray:  # Arrow's tables are immutable.
+        return _Kind(_checksum, lambda _: (), attrgetter("items"))
+    return None
 
 
 def _copy_view(view: Any) -> _View:

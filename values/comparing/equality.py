@@ -24,11 +24,9 @@ def are_equal(one: Any, other: Any) -> bool:
         holds_objects = has_objects(one) or has_objects(other)
         return are_equal_objects(one, other, are_equal) if holds_objects else are_equal_arrays(one, other)
     with contextlib.suppress(Exception):  # An array raises when it is used as a truth value.
-        if (
-            one is other
-            or one == other
-            or (one != one and other != other and not hasattr(one, "__len__") and not fields_of(one))
-        ):
+        if one is other or one == other:
+            return True
+        if one != one and other != other and not hasattr(one, "__len__") and not fields_of(one):
             return True
     if type(one) is not type(other):
         return False

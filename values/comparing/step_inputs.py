@@ -242,9 +242,7 @@ class InputsReading:
         part = self._part_of(label, role, ... if one.is_outside else value, reader.items_max_for(one), one.name)
         if part.role > Role.KEYWORD:
             reader.captured_items += self._values.items - items
-        elif (key and type(value) is str and value == key) or (
-            label in defaults and self._equals(part, value, defaults[label])
-        ):
+        elif (key and type(value) is str and value == key) or self._is_default(part, value, defaults):
             part = part._replace(role=Role.OPTIONAL)
         while part.label in self._parts:  # A keyword may have the name of a variable.
             part = part._replace(label=f"{part.label}'")
@@ -255,8 +253,11 @@ class InputsReading:
         if counts and not (one.is_argument and part.is_constant):
             self.changeable[part.label] = one
 
-    def _equals(self, part: InputPart, value: Any, other: Any) -> bool:
-        return value is other or NO_CONTENTS != part.checksum == self._checksum_of(part, other, SMALL_ITEMS_MAX)
+    def _is_default(self, part: InputPart, value: Any, defaults: Mapping[str, Any]) -> bool:
+        if part.label not in defaults:
+            return False
+        default = defaults[part.label]
+        return value is default or NO_CONTENTS != part.checksum == self._checksum_of(part, default, SMALL_ITEMS_MAX)
 
     def _checksum_of(self, part: InputPart, value: Any, items_max: float) -> int | None:
         return self._part_of(part.label, part.role, value, items_max).checksum

@@ -73,18 +73,14 @@ def pack_bounded(data: Any, bound_bytes: int = VALUE_BOUND_BYTES) -> bytes:
         size_bytes = 0
     elif type(data) not in _STRINGS or (size_bytes := len(data)) > bound_bytes:
         size_bytes = checked_size(data, bound_bytes)
-    if size_bytes < _SMALL_BYTES_MAX:
-        packed: bytes = pack_small(data)
-        return packed
-    return pack_exact(data)
+    return pack_small(data) if size_bytes < _SMALL_BYTES_MAX else pack_exact(data)
 
 
 def pack_primitive(value: Any) -> bytes | None:
     """Return the stored form of a number or a short string, which loads as an equal value. Otherwise return None."""
     if (cls := type(value)) in NUMBERS or ((cls is str or cls is bytes) and len(value) < _SMALL_BYTES_MAX):
         try:
-            packed: bytes = pack_small(value)
-            return packed
+            return pack_small(value)
         except OverflowError, ValueError:  # Only the full codec can store huge integers and invalid text.
             pass
     return None

@@ -39,7 +39,7 @@ from trilogue.values.plain_data import migrated_plain
 from trilogue.values.scalars import SCALARS
 from trilogue.values.shortcuts import Shortcut, shortcut_for
 from trilogue.values.type_hints.hints import ANY, CLASSES_CACHED_MAX, Hint, Option, is_record
-from trilogue.values.type_hints.models import RecordSchema, hints_within, record_of
+from trilogue.values.type_hints.models import RecordSchema, has_varying_defaults, hints_within, options_within
 from trilogue.values.value_format import UNEXPECTED_FIELD, BadValue, Mark, Memory, Mismatch, Raw, is_secret_class
 
 _EMPTY: Final = inspect.Parameter.empty
@@ -267,12 +267,11 @@ class Parameter(TypedValue):
 
     @cached_property
     def has_factories(self) -> bool:
-        options = (option for one in hints_within(self.hint, enters_records=True) for option in one.options)
-        return any(is_record(one.cls) and record_of(one.cls, one.source, True).varying for one in options)
+        return has_varying_defaults(self.hint)
 
     @cached_property
     def has_secrets(self) -> bool:
-        return any(is_secret_class(cls) for one in hints_within(self.hint, enters_records=True) for cls in one.by_class)
+        return any(is_secret_class(one.cls) for one in options_within(self.hint))
 
     def has_drawn(self, value: Any, encoded: bytes | str) -> bool:
         """Return whether a factory may have completed the decoded value, because the caller's class lacked a field."""

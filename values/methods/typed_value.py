@@ -19,7 +19,7 @@ from trilogue.values.json_values import JsonDecoder, json_form, with_exact_times
 from trilogue.values.large.size_bounds import pack_bounded
 from trilogue.values.plain_data import has_migrations, migrated_plain
 from trilogue.values.type_hints.hints import Hint, is_record
-from trilogue.values.type_hints.models import hints_within, record_of
+from trilogue.values.type_hints.models import hints_within, options_within, record_of
 from trilogue.values.value_format import BadValue, Memory, pack_small
 
 # An encoded map, array or type-annotated value starts with one of these bytes.
@@ -48,8 +48,7 @@ class TypedValue:
     def dump(self, value: Any) -> bytes:
         if type(value) in self._dumped_as_is:
             try:
-                packed: bytes = pack_bounded(value) if type(value) in (str, bytes) else pack_small(value)
-                return packed
+                return pack_bounded(value) if type(value) in (str, bytes) else pack_small(value)
             except OverflowError, ValueError, TypeError:
                 pass  # The full codec handles huge integers and invalid text.
         return self._dump(value)
@@ -138,8 +137,7 @@ class TypedValue:
 
     @cached_property
     def _has_excluded(self) -> bool:
-        options = (option for one in hints_within(self.hint, enters_records=True) for option in one.options)
-        return any(is_record(one.cls) and _excluded_in(one.cls) for one in options)
+        return any(is_record(one.cls) and _excluded_in(one.cls) for one in options_within(self.hint))
 
     @cached_property
     def _has_foreign_types(self) -> bool:

@@ -15,6 +15,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from trilogue.values.tables import flatbuffers
 from trilogue.values.tables.flatbuffers import field_at, number_at, target_of
 from trilogue.values.tables.kinds import refused_column
 from trilogue.values.value_format import VALUE_BYTES_MAX, BadValue, over_limit_text
@@ -30,14 +31,6 @@ _EXTENSION_KEY: Final = b"ARROW:extension:name"
 _INERT_KEY: Final = b"ARROW:extension?name"
 _EXTENSIONS: Final = (None, b"arrow.bool8", b"arrow.fixed_shape_tensor", b"arrow.json", b"arrow.opaque", b"arrow.uuid")
 _OPTIONS: Final = pa.ipc.IpcWriteOptions(metadata_version=pa.ipc.MetadataVersion.V5, use_threads=False)
-# The positions of fields in the tables of Arrow's Message.fbs.
-_MESSAGE_HEADER: Final = 2
-_MESSAGE_BODY_LENGTH: Final = 3
-_DICTIONARY_DATA: Final = 1
-_BATCH_LENGTH: Final = 0
-_BATCH_NODES: Final = 1
-_BATCH_BUFFERS: Final = 2
-_BATCH_COMPRESSION: Final = 3
 _TEXT_IDS: Final = frozenset(one.id for one in (pa.string(), pa.large_string(), pa.binary(), pa.large_binary()))
 
 
@@ -256,11 +249,8 @@ def _cells_in(flatbuffer: bytes, is_dictionary: bool) -> int:
 
 def header_of(flatbuffer: Any, *, is_dictionary: bool = False) -> BatchHeader:
     """Read the header of a batch, which pyarrow verifies but does not expose. Raises `BadValue` if the batch is compressed."""
-    message = target_of(flatbuffer, 0)
-    batch = target_of(flatbuffer, field_at(flatbuffer, message, _MESSAGE_HEADER))
-    if is_dictionary:
-        batch = target_of(flatbuffer, field_at(flatbuffer, batch, _DICTIONARY_DATA))
-    if field_at(flatbuffer, batch, _BATCH_COMPRESSION):
+    batch = flatbuffers.batch_at(flatbuffer, is_dictionary=is_dictionary)
+    if field_at(flatbuffer, batch, flatbuffers.BATCH_COMPRESSION):
         raise BadValue("the stored table is compressed")
 
     def number(at: int) -> Any:
@@ -270,5 +260,6 @@ def header_of(flatbuffer: Any, *, is_dictionary: bool = False) -> BatchHeader:
         vector = target_of(flatbuffer, field_at(flatbuffer, batch, index))
         return np.ndarray((number_at("<I", flatbuffer, vector), 2), "<i8", flatbuffer, vector + 4)
 
-    rows, body_bytes = field_at(flatbuffer, batch, _BATCH_LENGTH), field_at(flatbuffer, message, _MESSAGE_BODY_LENGTH)
-    return BatchHeader(number(rows), number(body_bytes), pairs(_BATCH_NODES), pairs(_BATCH_BUFFERS))
+    rows = number(field_at(flatbuffer, batch, flatbuffers.BATCH_ROWS))
+    body_bytes = number(field_at(flatbuffer, target_of(flatbuffer, 0), flatbuffers.MESSAGE_BODY_BYTES))
+    return BatchHeader(rows, body_bytes, pairs(flatbuffers.BATCH_NODES), pairs(flatbuffers.BATCH_BUFFERS))

@@ -99,11 +99,6 @@ def _is_variadic(generic: Any) -> bool:
     return any(isinstance(one, typing.TypeVarTuple) for one in annotations.parameters_of(generic))
 
 
-def for_pydantic(hint: Any) -> Any:
-    """Return an equivalent hint that pydantic reads correctly, and correct the classes that it names at any depth."""
-    return changed(hint, _Corrections())
-
-
 def _is_unusual(parameter: Any) -> bool:
     """Whether pydantic cannot subscript an alias that has this parameter."""
     return isinstance(parameter, typing.TypeVarTuple) or parameter.has_default()
@@ -113,6 +108,8 @@ _corrected: Final = WeakSet[type]()  # Also the classes that contain one.
 
 
 class _Corrections:
+    """Turns a hint into an equivalent one that pydantic reads correctly, and corrects the classes that it names."""
+
     def __init__(self) -> None:
         self._seen: set[type] = set()
         self._entered: list[Any] = []
@@ -234,7 +231,7 @@ class Hint:
 
     @cached_property
     def adapter(self) -> pydantic.TypeAdapter[Any]:
-        source = for_pydantic(self.source)
+        source = changed(self.source, _Corrections())
         try:
             return pydantic.TypeAdapter(source)
         except pydantic.PydanticSchemaGenerationError:

@@ -22,7 +22,7 @@ from trilogue.values.collections.references import DURABLE_CLASSES
 from trilogue.values.type_hints import annotations
 from trilogue.values.type_hints import hints as type_hints
 from trilogue.values.type_hints.annotations import annotations_of, is_importable, refuse_members, variables_of, written_hints
-from trilogue.values.type_hints.hints import ANY, Hint, is_record, members_of
+from trilogue.values.type_hints.hints import ANY, Hint, Option, is_record, members_of
 from trilogue.values.value_format import PRIMITIVES
 
 _set = object.__setattr__
@@ -237,6 +237,15 @@ def hints_within(hint: Hint, *, enters_records: bool) -> Iterator[Hint]:
                     waiting += record_of(option.cls, option.source, True).hints.values()
 
 
+def options_within(hint: Hint) -> Iterator[Option]:
+    """Yield all that a hint allows at any depth, also in the fields of its classes."""
+    return (option for one in hints_within(hint, enters_records=True) for option in one.options)
+
+
+def has_varying_defaults(hint: Hint) -> bool:
+    return any(is_record(one.cls) and record_of(one.cls, one.source, True).varying for one in options_within(hint))
+
+
 class CarriedHints(dict[type, dict[str, Any]]):
     """The hints that each class itself declares. It is unpickled as a plain dict."""
 
@@ -245,7 +254,7 @@ class CarriedHints(dict[type, dict[str, Any]]):
 
 
 def declared_classes(hints: Iterable[Any]) -> list[type]:
-    options = (option for hint in hints for one in hints_within(Hint(hint), enters_records=True) for option in one.options)
+    options = (option for hint in hints for option in options_within(Hint(hint)))
     named = (cls for one in options for cls in (one.cls, get_origin(one.source) or one.source) if isinstance(cls, type))
     bases = dict.fromkeys(base for cls in named for base in cls.__mro__)
     return [cls for cls in bases if _package_of(cls) not in sys.stdlib_module_names or cls.__module__ == "__main__"]

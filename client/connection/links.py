@@ -496,6 +496,8 @@ class PartitionLink:
             case wire.Ended(number, code, text, trimmed):
                 if (ended := self.readers.pop(number, None)) is not None:
                     ended.ended(code, text, *trimmed or ())
+                    if has_moved(code):
+                        self.leave(connection, text)
             case wire.Changed(number, session):
                 if number in self.readers:
                     self.readers[number].changed(session)

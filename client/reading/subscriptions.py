@@ -46,7 +46,7 @@ from trilogue.actors.protocol.errors import (
     Unavailable,
     UsageError,
 )
-from trilogue.actors.protocol.format.refusals import Code, error_of, has_moved, is_final
+from trilogue.actors.protocol.format.refusals import Code, error_of, is_final
 from trilogue.actors.protocol.ids import check_session
 from trilogue.actors.protocol.layout import Layout
 from trilogue.actors.protocol.limits import EARLY_MESSAGES, SHARE_BYTES_MIN, SHARE_MESSAGES_MIN, WINDOW_BYTES, WINDOW_MESSAGES
@@ -55,7 +55,7 @@ from trilogue.actors.protocol.plain_numbers import plain_number
 from trilogue.actors.protocol.timing.backoff import reconnect_after_s
 from trilogue.actors.runtime.tasks import Tasks
 from trilogue.client import ownership
-from trilogue.client.connection.links import Delivery, PartitionLink
+from trilogue.client.connection.links import Delivery, DeliveryListener, PartitionLink
 from trilogue.client.connection.queries import START, History, Since, Start, check_after, check_since
 from trilogue.client.connection.routes import Divided
 from trilogue.client.outbox.sqlite_file import OutboxOnDisk
@@ -76,6 +76,37 @@ type Starts = Callable[[NotBefore], Awaitable[StartSeqs]]
 """A function that returns a subscription's starting seqs. For `since`, it also fills in the `NotBefore` that it is passed."""
 
 subscription_numbers = itertools.count(1)
+
+
+class RemoteSubscription:
+    """One subscription at a SessionActor, which reports to `listener` and ends with its connection at the latest.
+
+    When to grant credit and where to resubscribe is up to the listener: a `PartitionReader`, or the gateway for its rooms.
+    """
+
+    def __init__(self, link: PartitionLink, connection: Connection, listener: DeliveryListener) -> None:
+        self._link = link
+        self._connection = connection
+        self._number = next(subscription_numbers)
+        link.readers[self._number] = listener
+
+    async def add(self, sessions: list[tuple[str, int | None]], credit: tuple[int, int], total: int = 0) -> list[int]:
+        """Add sessions and credit, and return the seq after which each session starts. Deliveries may arrive before that."""
+
+        def read(seqs: list[int]) -> list[int]:
+            if len(seqs) != len(sessions):
+                raise ProtocolError(f"the response to SUBSCRIBE has {str(seqs)[:80]} instead of seqs")
+            return seqs
+
+        return await self._link.ask(self._connection, read, wire.Subscribe(self._number, sessions, *credit, total))
+
+    def grant(self, messages: int, size_bytes: int) -> None:
+        self._connection.send(wire.Credit(self._number, messages, size_bytes))
+
+    def close(self) -> None:
+        self._link.readers.pop(self._number, None)
+        if self._connection is self._link.connection:
+            self._connection.send(wire.Unsubscribe(self._number))
 
 
 class Inbox:
@@ -143,10 +174,7 @@ class PartitionReader:
         # Deliveries of `after=None` sessions, buffered until the SUBSCRIBE response reports their starting seq.
         self._before: dict[str, list[list[Message]]] = {session: [] for session in sessions if session not in self._inboxes}
         self._gaps: dict[str, None] = {}  # Sessions with missing messages.
-        self._link: PartitionLink | None = None
-        self._connection: Connection | None = None
-        self._number = 0
-        self._over = False  # True when the subscription at the SessionActor has ended and must be renewed.
+        self._remote: RemoteSubscription | None = None  # None once it has ended and must be renewed.
         self._work = asyncio.Event()
 
     @property
@@ -157,12 +185,12 @@ class PartitionReader:
 
     def give(self, messages: int, size_bytes: int) -> None:
         """Allow the SessionActor to send this many more messages and bytes (flow-control credit)."""
-        if self._connection is not None and not self._over and (messages > 0 or size_bytes > 0):
+        if self._remote is not None and (messages > 0 or size_bytes > 0):
             messages = max(messages, 0)
             size_bytes = max(size_bytes, 0)
             self.messages += messages
             self.size_bytes += size_bytes
-            self._connection.send(wire.Credit(self._number, messages, size_bytes))
+            self._remote.grant(messages, size_bytes)
 
     # ------------------------------------------------------------------ called by the link (`DeliveryListener`)
 
@@ -177,7 +205,6 @@ class PartitionReader:
 
     def ended(self, code: int, text: str, *gone: Any) -> None:
         """Handle the end of the subscription at the SessionActor. Unless `code` is final, `run` resubscribes."""
-        connection = self._connection
         self.lost()
         if code == Code.TRIMMED:
             session, first_available = gone
@@ -186,8 +213,6 @@ class PartitionReader:
             self._on_trimmed(HistoryTrimmed(session, self._inboxes[session].at + 1, first_available))
         elif is_final(code):
             self._buffer.close(error_of(code, text))
-        elif self._link is not None and has_moved(code):
-            self._link.leave(connection, text)
 
     def changed(self, session: str) -> None:
         """Notify the program that a message of the session may have been edited."""
@@ -195,9 +220,7 @@ class PartitionReader:
             self._buffer.loop.call_soon(self._buffer.on_change, session)
 
     def lost(self) -> None:
-        """Handle the loss of the connection."""
-        self._over = True
-        self._connection = None
+        self._remote = None
         self._work.set()
 
     # ------------------------------------------------------------------ the reader's task
@@ -250,14 +273,11 @@ class PartitionReader:
 
     async def _subscribe(self) -> bool:
         """Subscribe after the last seqs that were received in order. Return False if the subscription ended meanwhile."""
-        self._link = link = self._links.link(self._log)
-        self._connection = connection = await link.readable(math.inf)
-        self._number = number = next(subscription_numbers)
-        self._over = False
+        link = self._links.link(self._log)
+        self._remote = remote = RemoteSubscription(link, await link.readable(math.inf), self)
         self._gaps.clear()
         for early in self._before.values():
             early.clear()
-        link.readers[number] = self
         sessions: list[tuple[str, int | None]] = [(session, inbox.at) for session, inbox in self._inboxes.items()]
         sessions += [(session, None) for session in self._before]
         sessions.sort(key=itemgetter(0))  # A store finds sessions several times as fast in the order of their names.
@@ -267,10 +287,8 @@ class PartitionReader:
         size = self._links.limits.subscribe_sessions_max
         for at in range(0, len(sessions), size):
             chunk = sessions[at : at + size]
-            read = partial(read_start_seqs, len(chunk))
-            total = 0 if at else len(sessions)
-            begun = await link.ask(connection, read, wire.Subscribe(number, chunk, *credit, total))
-            if self._over:
+            begun = await remote.add(chunk, credit, total=0 if at else len(sessions))
+            if self._remote is not remote:
                 return False
             for (session, after), started_after in zip(chunk, begun, strict=True):
                 self.changed(session)
@@ -283,7 +301,7 @@ class PartitionReader:
         return True
 
     async def _follow(self) -> None:
-        while not self._over:
+        while self._remote is not None:
             if not self._gaps:
                 await self._work.wait()
                 self._work.clear()
@@ -309,23 +327,10 @@ class PartitionReader:
 
     def leave(self) -> None:
         """Unsubscribe at the SessionActor."""
-        link = self._link
-        connection = self._connection
-        number = self._number
-        if link is not None:
-            link.readers.pop(number, None)
-        if connection is not None and not self._over:
-            connection.send(wire.Unsubscribe(number))
-        self._over = True
-        self._connection = None
+        if self._remote is not None:
+            self._remote.close()
+        self._remote = None
         self.messages = self.size_bytes = 0
-
-
-def read_start_seqs(count: int, response: list[int]) -> list[int]:
-    """Validate a SUBSCRIBE response, which has the starting seq of each of `count` sessions. Raises `ProtocolError`."""
-    if len(response) != count:
-        raise ProtocolError(f"the response to SUBSCRIBE has {str(response)[:80]} instead of seqs")
-    return response
 
 
 class Buffer:

@@ -1,4 +1,6 @@
-"""Subscribes to a large and changing set of sessions, with no task or buffer for any of them. Rules:
+"""Subscribes to a large and changing set of sessions, with no task or buffer for any of them.
+
+`Client.subscribe` cannot do that: its sessions are fixed, its buffer holds back credit, and one trim ends it. Rules:
 
 1. Sessions share subscriptions, in *groups*. Deliveries are passed on at once, so their credit is returned at once.
 2. A subscription cannot drop a single session. A group is dissolved once most of its sessions are unwanted, and also when its
@@ -15,14 +17,13 @@ import logging
 import math
 import random
 from collections.abc import Awaitable, Callable
-from functools import partial
 from itertools import islice
 from typing import Any, Final, Protocol
 
 from trilogue import wire
 from trilogue.actors.net.connection import Connection
 from trilogue.actors.protocol.errors import ClientClosed, InvalidRange, TrilogueError, Unavailable
-from trilogue.actors.protocol.format.refusals import Code, has_moved
+from trilogue.actors.protocol.format.refusals import Code
 from trilogue.actors.protocol.messages import Message
 from trilogue.actors.protocol.timing.backoff import reconnect_after_s
 from trilogue.actors.runtime.tasks import Tasks
@@ -30,7 +31,7 @@ from trilogue.client import Client
 from trilogue.client.client import parts_of
 from trilogue.client.connection.links import Delivery, Links, PartitionLink
 from trilogue.client.connection.routes import Divided
-from trilogue.client.reading.subscriptions import read_start_seqs, subscription_numbers
+from trilogue.client.reading.subscriptions import RemoteSubscription
 
 logger = logging.getLogger(__name__)
 
@@ -219,14 +220,11 @@ class _Group:
         self.watchers: dict[str, Watcher] = {}
         self.is_over = False
         self._owner = partition.lane.owner
-        self._link = link
-        self._connection = connection
-        self._number = next(subscription_numbers)
+        self._remote = RemoteSubscription(link, connection, self)
         self._unwanted: set[str] = set()
         self._window = limits.credit_messages_max, limits.credit_bytes_max
         self._used_messages = 0
         self._used_bytes = 0
-        link.readers[self._number] = self
 
     @property
     def _size(self) -> int:
@@ -243,9 +241,7 @@ class _Group:
             self.watchers[watcher.name] = watcher
             self._owner.groups[watcher.name] = self
         self.partition.subscribed += len(watchers)
-        sessions = [(one.name, one.heard) for one in watchers]
-        read = partial(read_start_seqs, len(sessions))
-        seqs = await self._link.ask(self._connection, read, wire.Subscribe(self._number, sessions, *credit))
+        seqs = await self._remote.add([(one.name, one.heard) for one in watchers], credit)
         for watcher, after in zip(watchers, seqs, strict=True):
             if watcher.name in self.watchers:
                 watcher.heard = max(after, watcher.heard or 0)  # A delivery may have overtaken this task.
@@ -263,9 +259,7 @@ class _Group:
             return
         self.is_over = True
         self.partition.subscribed -= self._size
-        self._link.readers.pop(self._number, None)
-        if self._connection is self._link.connection:
-            self._connection.send(wire.Unsubscribe(self._number))
+        self._remote.close()
         watchers, self.watchers = self.watchers, {}
         for session, watcher in watchers.items():
             del self._owner.groups[session]
@@ -278,7 +272,7 @@ class _Group:
         self._used_bytes += delivery.size_bytes
         window_messages, window_bytes = self._window
         if self._used_messages >= window_messages // 4 or self._used_bytes >= window_bytes // 4:
-            self._connection.send(wire.Credit(self._number, self._used_messages, self._used_bytes))
+            self._remote.grant(self._used_messages, self._used_bytes)
             self._used_messages = self._used_bytes = 0
         if (watcher := self.watchers.get(delivery.session)) is not None:
             watcher.heard = delivery.messages[-1].seq
@@ -294,8 +288,6 @@ class _Group:
             if (watcher := self.watchers.get(session)) is not None:
                 watcher.heard = first_available - 1
         self.dissolve()
-        if has_moved(code):
-            self._link.leave(self._connection, text)
 
     def lost(self) -> None:
         self.dissolve()

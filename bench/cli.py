@@ -126,8 +126,6 @@ type Declaration = Callable[..., Overrides | None]
 
 
 class VictimRole(StrEnum):
-    """The kind of actor that `failover` kills."""
-
     session = "session"
     store = "store"
     supervisor = "supervisor"

@@ -43,7 +43,6 @@ class OutputConsole(Console):
                 yield segment._replace(text="\n".join(map(printable_text, segment.text.split("\n"))))
 
     def on_broken_pipe(self) -> None:
-        """Discard further output instead of exiting."""
         self.quiet = True
         silence(self.file)
 

@@ -249,7 +249,6 @@ def _commands_in(module: str) -> dict[str, CommandInfo]:
 
 
 def _app_for(arguments: list[str]) -> typer.Typer:
-    """Return an app with only the command that the arguments name. If they name none, it can only list the commands."""
     app = _new_app()
     name = next((word for word in arguments if not word.startswith("-")), "")
     if (own := OWN_COMMANDS.get(name)) is not None and own.module:

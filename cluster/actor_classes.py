@@ -74,7 +74,6 @@ class _Remote:
         return await self._actor.ready()
 
     async def place(self) -> Place:
-        """Wait until the actor is listening, then return the location of its process."""
         address = await self._actor.ready()
         try:
             logs = os.path.dirname(os.readlink("/proc/self/fd/2"))
@@ -204,7 +203,6 @@ class Worker:
         await shielded(asyncio.wrap_future(self._thread.ready))
 
     async def stop(self) -> None:
-        """Ask the worker to finish its pending commits and then exit."""
         self._moves_because, self._is_stopped = "", True
         self._thread.stop()
 
@@ -296,7 +294,6 @@ class RayAddressBook:
 
 
 def deployment_of(desired: Desired, here: str) -> RayDeployment:
-    """Return the deployment that creates the system's actors from this module's classes."""
     return RayDeployment(desired, here, (StoreActor, SessionActor, Supervisor), RayAddressBook(desired.record.namespace))
 
 

@@ -28,8 +28,7 @@ def owners_in(data: str) -> tuple[str, dict[str, str]]:
 
 
 def other_system_in(data: str, cluster: str) -> str:
-    """Return the id of the system that the directory belongs to, unless that is `cluster` or none. Without a record, the stores
-    decide."""
+    """Return the id of the directory's system, unless that is `cluster` or none. Without a record, the stores decide."""
     recorded, stores = owners_in(data)
     return next((owner for owner in ([recorded] if recorded else stores.values()) if owner != cluster), "")
 

@@ -214,7 +214,6 @@ class ClusterRecord(NamedTuple):
         return self._replace(restored_us=setbacks.restored_us, moved_us=setbacks.moved_us)
 
     def with_layouts(self, layouts: Layouts) -> ClusterRecord:
-        """Return the record with these layouts, unless it has later ones."""
         if layouts.step <= self.layouts.step:
             return self
         return self._replace(partitions=layouts.serving.partitions, divisions=layouts.numbers)
@@ -224,18 +223,15 @@ class ClusterRecord(NamedTuple):
         return RetentionPolicy(self.keep_rules, self.keep_s, self.keep_bytes)
 
     def url_of(self, store: str) -> str:
-        """Return the URL of the store's log, or "" for the default: a directory in the data directory."""
         number = store_names(self).index(store)
         return self.urls[number] if number < len(self.urls) else ""
 
     def server_of(self, store: str) -> str:
-        """Return the URL of the store's Redis server, or "" for a file store."""
         url = self.url_of(store)
         return url if is_redis(url) else ""
 
     @property
     def is_sound(self) -> bool:
-        """Whether the fields are valid and consistent with each other."""
         counts = self.partitions, self.copies, self.stores, self.first_stores, self.min_copies, self.spare_sessions
         versions = self.changes, self.token_changes, self.ray_moves
         others = self.log_id, self.keep_s, self.keep_bytes, self.memory, self.backed_up_ms, *self.setbacks
@@ -291,7 +287,6 @@ def session_names(record: ClusterRecord) -> tuple[str, ...]:
 
 
 def supervisor_names(record: ClusterRecord) -> tuple[str, ...]:
-    """Return the Supervisors' names: two if the stores are on several machines, otherwise one."""
     return (SUPERVISOR, STANDBY) if record.places is not None and record.places.machines > 1 else (SUPERVISOR,)
 
 
@@ -364,7 +359,6 @@ def check_not_taken(data: Path, cluster: str) -> None:
 
 
 def taken_error(where: str, other: str) -> WrongCluster:
-    """Return the error for a data directory that belongs to the system `other`."""
     return WrongCluster(f"{where} belongs to another system ({other}), and was left unchanged: move it away, or use another")
 
 
@@ -403,7 +397,6 @@ def data_home() -> Path:
 
 
 def default_data() -> Path:
-    """Return the data directory of the enclosing project of `trilogue dev`, or else `data_home()`."""
     projects = enclosing(all_projects())
     return projects[0].data if projects else data_home()
 
@@ -455,10 +448,7 @@ class RunFile:
 
     @property
     def facts(self) -> RunFacts:
-        """The fields of `trilogue status` that say where the system runs.
-
-        A Supervisor adds a field that says whether Ray's head responds.
-        """
+        """The fields of `trilogue status` that say where the system runs."""
         ray = RayStatus(address=self.ray.address, temp_dir=self.ray.temp_dir, answers=None) if self.ray.address else None
         return {"data": self.data, "started_by": self.started_by, "ray": ray, "logs": self.logs}
 
@@ -623,5 +613,4 @@ def _read_json(path: Path, newest: int) -> tuple[int, dict[str, Any]] | None:
 
 
 def time_of(unix_ms: int) -> str:
-    """Format a time as records and manifests store it."""
     return time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(unix_ms // 1000))

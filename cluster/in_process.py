@@ -280,7 +280,6 @@ class ThreadDeployment:
 
 
 def hosts_of(record: ClusterRecord) -> dict[str, str]:
-    """Return the machine of each store, which is always this one."""
     return dict.fromkeys(store_names(record), LOOPBACK[0])
 
 

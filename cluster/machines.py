@@ -97,10 +97,7 @@ def free_resources() -> dict[str, dict[str, float]] | None:
 
 
 def draining_nodes() -> dict[str, int]:
-    """Return the nodes that Ray is draining, each with its deadline in ms since 1970, or 0 for none. Blocks.
-
-    The result is empty if this version of Ray does not tell.
-    """
+    """Return each node that Ray reports as draining, with its deadline in ms since 1970, or 0 for none. Blocks."""
     # Ray has no public API for this. Ray Serve and Ray Train use the same private call.
     query = private_name("ray._private.state", "state.get_draining_nodes", "nothing moves off a node that Ray drains")
     return dict(call_ray(query)) if query is not None else {}
@@ -280,8 +277,7 @@ def _copy_of(record: files.ClusterRecord) -> str | None:
 def _of_the_copy_with_stores(data: Path, known: Mapping[str, System], nodes: Sequence[RayNode]) -> list[System]:
     """Return the records of the copy of the system that has stores. Raises `SettingsDiffer` if two copies have some.
 
-    Former stores have compacted their frames on the strength of later ones, which the restored logs will not have. A former
-    record would name the wrong stores.
+    Former stores must not join restored ones (``restoring``), and a former record would name the wrong stores.
     """
     if len({_copy_of(system.record) for system in known.values()}) == 1:
         return list(known.values())
@@ -301,7 +297,6 @@ def _of_the_copy_with_stores(data: Path, known: Mapping[str, System], nodes: Seq
 
 
 def system_in(data: str) -> System | None:
-    """Read the record and token from this machine's data directory, or return None if it holds no system."""
     record, token = files.read_record(Path(data)), Path(data) / "token"
     return System(record, read_text(token).strip()) if record is not None and token.exists() else None
 
@@ -340,7 +335,6 @@ def keep_on_all(nodes: Sequence[RayNode], data: Path, system: System) -> None:
 
 
 def renew(data: str, system: System) -> None:
-    """Write the record and token to this machine's data directory, but only to replace an older token of the same system."""
     own = files.read_record(Path(data))
     if own is not None and own.cluster == system.record.cluster and own.token_changes < system.record.token_changes:
         keep(data, system)
@@ -441,7 +435,6 @@ def check_restored(data: str) -> None:
 
 
 def stores_in(directories: Mapping[str, str], cluster: str) -> list[str]:
-    """Return this system's stores on this machine. `directories` maps each store to its expected directory."""
     return [name for name, directory in directories.items() if _belongs(directory, cluster)]
 
 

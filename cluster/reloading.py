@@ -37,7 +37,6 @@ def running_cell() -> int | None:
 
 
 def after_each_cell(callback: Callable[[object], None]) -> None:
-    """In IPython, register the callback, unless it is registered."""
     if (shell := _shell()) is not None and callback not in shell.events.callbacks["post_run_cell"]:
         shell.events.register("post_run_cell", callback)
 
@@ -87,7 +86,6 @@ def redefined_in(group: Group) -> dict[Any, Any]:
 
 
 def advice_on(group: Group, redefined: dict[Any, Any], *, is_on_ray: bool) -> str:
-    """Say which code the group's workers run, and how to make them run the new code."""
     names = ", ".join(sorted({one.__qualname__ for one in redefined}))
     text = f"the workers still use the old definition of {names}"
     has_autoreload = not is_on_ray and "IPython.extensions.autoreload" in sys.modules

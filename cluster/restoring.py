@@ -5,8 +5,8 @@ directory does not start. From then on, any start finishes the move.
 
 The result is one store in the data directory. Suppose that its first start has `--store redis://a`:
 
-- *No former stores.* No location that the settings name may have a store of this system. Its frames were compacted on the
-  strength of later ones, which the restored logs will not have.
+- *No former stores.* No location that the settings name may have a store of this system. Compaction has removed from it
+  what later frames superseded, and the restored logs will not have those frames.
 - The restored store is copied to that server, or to another disk, with its identity. The original stays until the record names
   the new location, so a failed start can be repeated, also with other settings. Its copy is recognized by its identity and
   incarnation, and is made again.

@@ -14,8 +14,6 @@ type GatewayState = Literal["open", "silent", "stopped"]
 
 
 class RayStatus(TypedDict):
-    """The Ray cluster that runs the system."""
-
     address: str
     temp_dir: str  # empty if the system has joined an existing Ray cluster
     answers: bool | None  # whether Ray's head responds; None unless a Supervisor has checked
@@ -31,8 +29,6 @@ class RunFacts(TypedDict):
 
 
 class GatewayReport(TypedDict):
-    """What a gateway reports about itself."""
-
     name: str
     url: str
     readers: int
@@ -44,14 +40,10 @@ class GatewayReport(TypedDict):
 
 
 class GatewayStatus(GatewayReport):
-    """A gateway, as a Supervisor lists it."""
-
     state: GatewayState
 
 
 class VoterSetStatus(TypedDict):
-    """The newest voter set of the metadata quorum."""
-
     charter: int  # the number of the voter set, or 0 if none exists yet
     stores: list[str]
     answering: list[str]  # the voters that can vote
@@ -63,22 +55,16 @@ STILL_STARTING: Final = "it is still starting"
 
 
 class RegisterStatus(VoterSetStatus):
-    """The state of the metadata quorum."""
-
     gone: dict[str, str]  # {lost voter: the reason}
 
 
 class RegisterKeeperStatus(RegisterStatus):
-    """A Supervisor's view of the metadata quorum."""
-
     lost: bool  # whether the majority will not recover without an operator
     moves: int
     problem: str
 
 
 class AssignmentStatus(TypedDict):
-    """A Supervisor's view of one partition."""
-
     actor: str | None
     epoch: int
     state: str
@@ -87,16 +73,12 @@ class AssignmentStatus(TypedDict):
 
 
 class MoveStatus(TypedDict):
-    """A replica that is moving between two stores."""
-
     partition: int
     source: str
     target: str
 
 
 class BalanceStatus(TypedDict):
-    """What has yet to move until the system is even."""
-
     replicas_left: int  # including those in `moving`
     writers_left: int
     moving: list[MoveStatus]
@@ -104,8 +86,6 @@ class BalanceStatus(TypedDict):
 
 
 class DivisionStatus(TypedDict):
-    """A division that is under way."""
-
     before: int
     partitions: int
     step: str  # "copying" or "verifying"
@@ -202,8 +182,6 @@ class StoreSummary(TypedDict):
 
 
 class RetentionRuleStatus(TypedDict):
-    """The fields of a `RetentionRule`."""
-
     pattern: str
     keep_s: int
     last: int
@@ -225,8 +203,6 @@ class Margin(TypedDict):
 
 
 class Margins(TypedDict):
-    """The margins before acks stop, and before the metadata quorum stops."""
-
     acks: Margin
     register: Margin
 
@@ -258,8 +234,6 @@ type Severity = Literal["critical", "warning", "info"]
 
 
 class ProblemStatus(TypedDict):
-    """A problem (``health.kinds``)."""
-
     kind: str
     severity: Severity
     subject: str  # the partition, actor, group, machine or reader that it concerns, or ""

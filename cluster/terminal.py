@@ -36,8 +36,6 @@ type Progress = Callable[[str], None]
 
 
 class Bars(Protocol):
-    """Progress bars, one for each part of a job whose size is known."""
-
     def advance(self, part: str, done: int, total: int, words: str = "") -> None:
         """Report that `done` of `total` units are complete on the bar named `part`. `words` may add details."""
         ...
@@ -82,7 +80,6 @@ def _json_escape(character: str) -> str:
 
 
 def size(count: int | None) -> str:
-    """Format a byte count with a binary unit, or as "?" if it is unknown."""
     if count is None:
         return "?"
     value, units = float(count), ["B", "KiB", "MiB", "GiB", "TiB"]
@@ -238,5 +235,4 @@ class SettingsWarning(UserWarning):
 
 
 def warn(message: str) -> None:
-    """Issue a warning, attributed to the first caller outside this package."""
     warn_caller(message, SettingsWarning)

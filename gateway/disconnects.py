@@ -50,7 +50,6 @@ class DisconnectWatch:
 
     @contextlib.contextmanager
     def calling(self, callback: Callable[[], object]) -> Iterator[None]:
-        """Call `callback` if the connection is closed, or closes during the block."""
         self._callbacks.append(callback)
         try:
             if self._is_closed:

@@ -42,8 +42,6 @@ class _Outcome(NamedTuple):
 
 
 class HeavyWork:
-    """One gateway's computations."""
-
     def __init__(self) -> None:
         self._loop = asyncio.get_running_loop()
         self._threads = ThreadPoolExecutor(PROCESSES_MAX, "trilogue-gateway")
@@ -115,7 +113,6 @@ class HeavyWork:
         return running
 
     def _ask_child(self, job: bytes, deadline_s: float) -> _Outcome:
-        """Have this thread's process run a job."""
         thread = threading.get_ident()
         try:
             if self._is_closed:

@@ -40,8 +40,6 @@ class Request(NamedTuple):
 
 
 class HttpResponse(NamedTuple):
-    """A complete (not streamed) HTTP response."""
-
     status: int
     headers: Sequence[Header] = ()
     body: bytes = b""

@@ -237,7 +237,6 @@ class Gateway:
             self._renewing = asyncio.create_task(self._renew_client(url))
 
     async def _renew_client(self, url: str) -> None:
-        """Replace the client and all that it has cached, after a restore."""
         await self._hub.close()
         await self._tasks.end(Unavailable("the system was restored from a backup"))
         with contextlib.suppress(Unsent):
@@ -386,7 +385,6 @@ class Gateway:
         await send({"type": "lifespan.shutdown.complete"})
 
     def _added_headers(self, headers: dict[bytes, bytes]) -> Sequence[responses.Header]:
-        """Return the headers added to every response, including CORS headers if the request's origin is allowed."""
         now = b"trilogue-time", b"%d" % (wall_us() // 1000)  # It also tells this response from a proxy's or a portal's.
         if not self._origins or not self._origins & {b"*", origin := headers.get(b"origin", b"*")}:
             return NO_SNIFF, now
@@ -429,7 +427,6 @@ class Gateway:
         connection: DisconnectWatch,
         send: Send,
     ) -> HttpResponse | None:
-        """Wait until the member's limits admit the request, then read the body and call the route."""
         headers, bytes_max = request.headers, self._limits.body_bytes_max
         length, encoding = headers.get(b"content-length", b""), responses.encoding_of(headers)
         declared = int(length) if length.isdigit() else None
@@ -750,7 +747,6 @@ def _route_of(path: str) -> tuple[str, str]:
 
 
 def _listed(values: Sequence[str]) -> list[str]:
-    """Return the values as a list. A single string counts as one value."""
     return [values] if isinstance(values, str) else [*values]
 
 

@@ -19,7 +19,6 @@ _KINDS: Final = {".js": "text/javascript", ".ts": "text/plain"}
 
 
 def static_file(path: str) -> HttpResponse | None:
-    """Return the response for a path below the gateway's root, or None if it names no file."""
     if path == "/console":  # The location is relative, because a proxy may serve the gateway under a prefix.
         return HttpResponse(308, [(b"location", b"console/")])
     return _files().get(f"{path}index.html" if path in _FOLDERS else path)

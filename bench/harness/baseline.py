@@ -47,17 +47,14 @@ class HardwareBaseline(NamedTuple):
 
     @property
     def messages(self) -> int:
-        """The number of bodies in the large blocks."""
         return len(self.large_frames_ns) * _frame_sizes(self.body_bytes)[1] // self.body_bytes
 
     @property
     def seconds(self) -> float:
-        """The total time taken to send and sync the large blocks."""
         return sum(self.large_frames_ns) / 1e9
 
 
 def _frame_sizes(body_bytes: int) -> tuple[int, int]:
-    """Return the bytes of a small and of a large block."""
     return body_bytes, max(1, RATE_FRAME_BYTES // body_bytes) * body_bytes
 
 
@@ -134,10 +131,7 @@ def _lock_step(sockets: Sequence[socket.socket], frame_bytes: int, seconds: floa
 
 
 def _preallocate(path: str, size: int) -> int:
-    """Create a file and return its descriptor.
-
-    The file is filled with `size` zero bytes and synced, so that later writes change no metadata.
-    """
+    """Create a file of `size` synced zero bytes, so that later writes change no metadata, and return its descriptor."""
     fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o600)
     written, zeros = 0, bytes(1 << 20)
     while written < size:

@@ -45,7 +45,6 @@ class Fleet:
 
     @property
     def kind(self) -> str:
-        """What the machines are called wherever their number is shown."""
         if not self.is_simulated:
             return "machines"
         return "simulated machines" if self.controller else "uncapped simulated machines"
@@ -247,7 +246,6 @@ class Freezer:
         self._thawer: subprocess.Popen[bytes] | None = None
 
     def add(self, pids: Iterable[int]) -> None:
-        """Include these processes in each later `freeze`."""
         for pid in pids:
             with contextlib.suppress(psutil.NoSuchProcess):
                 self._processes.add(psutil.Process(pid))
@@ -265,7 +263,6 @@ class Freezer:
                 process.suspend()
 
     def thaw(self) -> None:
-        """Let the processes continue, if they are frozen."""
         thawer, self._thawer = self._thawer, None
         if thawer is not None:
             thawer.communicate(b"\n")

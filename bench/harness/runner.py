@@ -39,7 +39,6 @@ from trilogue.cluster.health.problems import system_problems
 
 
 def shares(total: int, processes: int) -> list[int]:
-    """Divide `total` as evenly as possible."""
     return [len(range(k, total, processes)) for k in range(processes)]
 
 
@@ -124,7 +123,6 @@ class Bench:
 
     @contextmanager
     def clients(self, loads: Sequence[ClientWork], place: Clients, prefix: str = "") -> Iterator[Trial]:
-        """Run a client process for each load during the `with` block."""
         with ExitStack() as stack:
             yield Trial(stack, loads, place, self.progress, prefix, self.options.timeout_s)
 
@@ -269,7 +267,6 @@ type Turns[Workload, Result] = Mapping[Workload, Mapping[str, Callable[[], Resul
 
 
 def turn_seconds(seconds: float, rounds: int) -> float:
-    """Return the duration of a turn, if a workload is to run for `seconds` in all."""
     return max(seconds / rounds, limits.TURN_S_MIN)
 
 

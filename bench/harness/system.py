@@ -73,7 +73,6 @@ class LocalClients:
         self.started: list[int] = []  # the PIDs of the client processes
 
     def start(self, stack: contextlib.ExitStack, work: ClientWork, *arguments: object) -> BenchSubprocess:
-        """Run ``work(parent, *arguments)`` in one more process, which is stopped when `stack` closes."""
         process = stack.enter_context(BenchSubprocess(work, *arguments, launcher=self._launcher))
         self.started.append(process.pid)
         return process
@@ -108,7 +107,6 @@ class MeasuredSystem:
 
     @property
     def settings(self) -> dict[str, Any]:
-        """The settings of this system that a benchmark result records."""
         where = {"nodes": self.nodes} if self.machines is None else self.machines.usage(self.hosts)
         return {"partitions": self.partitions, "copies": self.target.copies, **where}
 
@@ -324,7 +322,6 @@ class EmptyActor:
 
 @contextlib.contextmanager
 def empty_actors(count: int) -> Iterator[list[int]]:
-    """Start `count` empty Ray actors and yield their PIDs."""
     import ray
 
     remote: Any = ray.remote(num_cpus=0)(EmptyActor)
@@ -355,7 +352,6 @@ def actor_pids(system: MeasuredSystem) -> dict[str, int]:
 
 
 def until_idle(system: MeasuredSystem, progress: Progress) -> None:
-    """Wait until the actors have been idle for `QUIET_S`. Give up after `IDLE_TIMEOUT_S`."""
     pids = actor_pids(system).values()
     quiet_since = began = time.monotonic()
     used_s = cpu_s_of(pids)

@@ -218,14 +218,12 @@ class Receipts:
         self._bodies = bodies
 
     def issue(self, session: str) -> tuple[int, bytes]:
-        """Return the number and the body of the next message."""
         number = len(self.sessions)
         self.sessions.append(session)
         self.positions.append(0)
         return number, self._bodies((number,))[0]
 
     def issue_many(self, sessions: Sequence[str]) -> list[tuple[str, int, bytes]]:
-        """Create one message for each item of `sessions`, and return their (session, number, body) tuples."""
         numbers = range(len(self.sessions), len(self.sessions) + len(sessions))
         self.sessions += sessions
         self.positions.extend([0] * len(sessions))
@@ -245,8 +243,6 @@ class Receipts:
 
 
 class Share(TimedShare):
-    """One client process's share of a workload that sends messages to a log."""
-
     def __init__(
         self,
         connection: LogConnection,

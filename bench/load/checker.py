@@ -28,8 +28,6 @@ type Kind = Literal["lost", "duplicated", "reordered"]
 
 @dataclass(slots=True)
 class Anomalies:
-    """Anomaly counts, with descriptions of the first few anomalies."""
-
     lost: int = 0
     duplicated: int = 0
     reordered: int = 0
@@ -193,7 +191,6 @@ class ReadChecker:
             self._take(seq, rest)
 
     def end(self) -> None:
-        """Count all expected messages that were not received as lost."""
         if missing := sorted(self._missing) + self._seqs[self._at :].tolist():
             self._verdict.found("lost", f"{self.session} seq {missing[0]} cannot be read", len(missing))
 

@@ -94,12 +94,10 @@ class DiskBudget:
         return DiskBudget(bytes_max, f"a client's share of {self.bound}")
 
     def used_up(self) -> Unavailable:
-        """Return the error for a load of unknown size that has reached the budget."""
         return Unavailable(f"the load has used up {self.text}: choose a shorter run")
 
     @property
     def text(self) -> str:
-        """The budget and its reason, as the object of a sentence."""
         return f"the benchmark's disk budget of {size(self.bytes_max)} ({self.bound})"
 
 
@@ -120,10 +118,7 @@ class LoadTarget:
 
 @dataclass(frozen=True, slots=True)
 class Shape:
-    """A workload. Each session is new, and belongs to one caller.
-
-    With n callers, caller c takes turns among the sessions c, c + n, c + 2n, and so on.
-    """
+    """A workload on new sessions. Of n callers, caller c alone uses the sessions c, c + n, c + 2n, and so on, in turn."""
 
     name: str
     title: str
@@ -339,7 +334,6 @@ class Parent:
 
     @property
     def stop_requested(self) -> bool:
-        """Whether the parent has sent True."""
         if not self._stop_requested and self._pipe.poll():
             self._stop_requested = bool(self._read())
         return self._stop_requested

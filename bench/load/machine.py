@@ -84,7 +84,6 @@ def machine_facts(data: Path) -> dict[str, Any]:
 
 
 def commit() -> str:
-    """Return `git describe` of the source tree, or the installed package's version outside a checkout."""
     # Run git only in a checkout, which has pyproject.toml beside the package. Inside site-packages, git could describe an
     # unrelated repository.
     here = Path(__file__).resolve().parents[2]

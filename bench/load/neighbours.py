@@ -175,7 +175,6 @@ class HeavyUser:
         return self._report
 
     def stop(self) -> None:
-        """End the load, and fix its rate."""
         if self._report is None:
             now_s = time.monotonic()
             self._report = HeavyReport(self._done / (now_s - self._began_s), now_s, self._footprint)
@@ -319,8 +318,6 @@ async def run_heavy(parent: Parent, target: LoadTarget, sender: str, load: str, 
 
 
 async def run_check(parent: Parent, target: LoadTarget, footprints: Sequence[Footprint]) -> list[Anomalies]:
-    """Check each footprint through a new client."""
-
     def advance() -> None:
         parent.done += 1
 

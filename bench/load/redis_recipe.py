@@ -93,7 +93,6 @@ class Recipe:
         return {n for n, exists in zip(numbers, responses, strict=True) if exists}
 
     async def _execute(self, commands: Sequence[tuple[Any, ...]]) -> list[Any]:
-        """Execute the commands, in one pipeline if there are several, and return their responses."""
         if len(commands) == 1:
             return [await self._client.execute_command(*commands[0])]
         pipeline = self._client.pipeline(transaction=False)
@@ -160,7 +159,6 @@ async def send_by_recipe(parent: Parent, *, url: str, workload: Workload, warm_u
 
 
 def _numbered_messages(workload: Workload) -> list[RecipeMessage]:
-    """Return the workload's messages in order, numbered within each session."""
     last: Counter[str] = Counter()
     messages = []
     for session, body in workload.items(0, workload.messages):

@@ -29,8 +29,6 @@ type Names = npt.NDArray[np.object_]
 
 
 class Noise:
-    """Generates fixed-size bodies: the message number followed by incompressible noise."""
-
     def __init__(self, body_bytes: int, seed: int) -> None:
         self.body_bytes = body_bytes
         rest = body_bytes - _NUMBER.size
@@ -67,7 +65,6 @@ class Workload:
         return max(1, min(messages, limits.BURST_BYTES_MAX // self.body_bytes))
 
     def sessions(self, first: int, upto: int) -> list[str]:
-        """Return the sessions of the messages from `first` up to but excluding `upto`."""
         # `take(mode="wrap")` is too slow: it wraps by repeated subtraction.
         sessions: list[str] = self.names[self.order[np.arange(first, upto) % len(self.order)]].tolist()
         return sessions
@@ -92,7 +89,6 @@ def at_random(messages: int, sessions: int, body_bytes: int, seed: int, prefix: 
 
 
 def evenly(messages: int, sessions: int, body_bytes: int, seed: int, prefix: str = "") -> Workload:
-    """Return a workload in random order in which all sessions get the same number of messages."""
     order = np.random.default_rng(abs(seed)).permutation(messages) % sessions
     return Workload(_names_of(sessions, prefix), order, Noise(body_bytes, seed))
 

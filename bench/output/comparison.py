@@ -41,7 +41,6 @@ class Comparison:
         self._ours = next((one.measured for one in systems if one.label == "trilogue"), {})
 
     def ratios(self, system: ComparedSystem) -> dict[str, RoundRatio]:
-        """Return trilogue's rate divided by this system's, for each workload that both have run in rounds."""
         ours = {} if system.measured is self._ours else self._ours
         return {name: ours[name].beside(one) for name, one in system.measured.items() if name in ours and one.turns}
 
@@ -106,7 +105,6 @@ class Comparison:
 
 
 def _server_us(one: Measurement) -> float | None:
-    """Return the processor time per operation of all processes but the clients, or None if it is unknown."""
     by_role = [used for role, used in one.cpu_us.items() if role != "client"]
     return None if None in by_role or not by_role else sum(filter(None, by_role))
 

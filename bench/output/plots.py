@@ -97,7 +97,6 @@ def save(outcome: BenchOutcome, path: Path) -> None:
 
 
 def _legend(axes: Axes) -> None:
-    """Place the legend at the right end of the title row, clear of the curves."""
     axes.legend(
         ncols=3, loc="lower right", bbox_to_anchor=(1, 1), borderaxespad=0.3, handlelength=1.4, columnspacing=1.4, fontsize=9
     )

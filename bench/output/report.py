@@ -44,7 +44,6 @@ class Latency:
 
     @classmethod
     def of(cls, waits_ns: Ints) -> Latency:
-        """Compute the percentiles without interpolation, by rounding up to the next observed latency."""
         if not len(waits_ns):
             return cls()
         return cls(*(round(float(ns) / 1e6, 4) for ns in np.percentile(waits_ns, (50, 99, 99.9, 100), method="higher")))
@@ -55,7 +54,6 @@ class Latency:
 
 
 def spread(values: Sequence[float]) -> dict[str, float]:
-    """Return the median (the higher middle value for an even count) and the maximum."""
     return {"p50": sorted(values)[len(values) // 2], "max": max(values)}
 
 
@@ -109,7 +107,6 @@ class BenchResult:
     own: Mapping[str, Any] = field(default_factory=dict)
 
     def as_json(self) -> dict[str, Any]:
-        """Return the result as a JSON object. The benchmark-specific fields (`own`) come last, at the top level."""
         values = {one.name: getattr(self, one.name) for one in fields(self) if one.name != "own"}
         rows = [{key: value for key, value in row.as_json().items() if key != "rows"} for row in self.rows]
         return {**values, "rows": rows, **self.own}
@@ -120,12 +117,10 @@ class BenchResult:
 
     @property
     def source(self) -> str:
-        """The measured code: a commit, or an installed version."""
         return self.commit if self.commit.startswith("trilogue ") else f"commit {self.commit}"
 
     @property
     def rate_summary(self) -> str:
-        """The headline of a load that was sent at the maximum rate."""
         return f"{self.messages_per_s:,.0f} messages/s, {self.baseline_ratio:.2f} × {FLOOR}"
 
 
@@ -164,7 +159,6 @@ class BenchOutcome:
 
     @property
     def headline(self) -> str:
-        """The main figure and the verification result on one line, separated by " · "."""
         result = self.result
         found = {"lost": result.lost, "duplicated": result.duplicated, "reordered": result.reordered, **self.also}
         verdict = ", ".join(f"{name} {count}" for name, count in found.items())
@@ -222,7 +216,6 @@ def _single_run_table(outcome: BenchOutcome) -> Table:
 
 
 def table_of(label: str, *headings: str) -> Table:
-    """Return an empty table with a column of labels, and columns of figures."""
     table = Table(box=None, pad_edge=False, padding=(0, 2, 0, 0))
     table.add_column(label)
     for heading in headings:
@@ -241,7 +234,6 @@ def verdict_cell(verdict: Anomalies) -> Text:
 
 
 def _microseconds(used: float | None) -> str:
-    """Format a CPU time given in µs. None is shown as "not known", never as 0."""
     return "not known" if used is None else f"{used:.2f} µs" if used < 100 else f"{used:.0f} µs"
 
 
@@ -298,13 +290,11 @@ class RoundRatio:
 
     @classmethod
     def of(cls, dividends: Sequence[float], divisors: Sequence[float]) -> RoundRatio:
-        """Divide two systems' figures round by round."""
         ratios = [dividend / divisor for dividend, divisor in zip(dividends, divisors, strict=True)]
         return cls(round(median(ratios), 3), round(min(ratios), 3), round(max(ratios), 3))
 
     @property
     def is_tie(self) -> bool:
-        """Whether the rounds disagree on which system is faster."""
         return self.low <= 1 <= self.high
 
     @property
@@ -379,7 +369,6 @@ class Measurement(Report):
         return [turn.per_s for turn in self.turns]
 
     def beside(self, other: Measurement) -> RoundRatio:
-        """Return this system's rate divided by that of another in the same rounds."""
         return RoundRatio.of(self.rates, other.rates)
 
     @property
@@ -388,7 +377,6 @@ class Measurement(Report):
 
     @property
     def cpu_us(self) -> dict[str, float | None]:
-        """Processor time per operation, by role."""
         return {role: us_each(used, self.messages, 2) for role, used in self.cpu_s.items()}
 
     def as_json(self) -> dict[str, Any]:
@@ -427,7 +415,6 @@ class MeasuredRun:
 
     @property
     def only(self) -> Measurement:
-        """The measurement of a scenario with one entrant and one workload."""
         [measurement] = (one for own in self.measured.values() for one in own.values())
         return measurement
 
@@ -457,7 +444,6 @@ class MeasuredRun:
         )
 
     def outcome(self, result: BenchResult, summary: str, **presentation: Any) -> BenchOutcome:
-        """Return the outcome to print and plot. `presentation` sets further fields of `BenchOutcome`."""
         rates = (one.rates for own in self.measured.values() for one in own.values())
         defaults: dict[str, Any] = {
             "read": f"{counted(result.messages, 'message')} read back",

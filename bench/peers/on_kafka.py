@@ -205,7 +205,6 @@ async def _connect(settings: dict[str, Any]) -> AsyncIterator[LogConnection]:
 
 
 def _main_jar() -> Path | None:
-    """Find Kafka under KAFKA_HOME, or beside its start script on the PATH."""
     if home := os.environ.get("KAFKA_HOME"):
         root = Path(home).absolute()
     elif script := shutil.which("kafka-server-start.sh"):

@@ -26,7 +26,6 @@ RETRY_PAUSE_S: Final = 0.05
 
 @asynccontextmanager
 async def _client(ports: Sequence[int], *, reconnect: bool = True) -> AsyncIterator[Any]:
-    """Connect to the first of these servers that accepts the connection."""
     import nats
 
     async def ignore(error: Exception) -> None:

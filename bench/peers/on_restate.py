@@ -55,10 +55,7 @@ class Restate:
 
     @contextmanager
     def deployed(self, directory: Path, timeout_s: float) -> Iterator[dict[str, list[int]]]:
-        """Run the service and a Restate node with its data in `directory`.
-
-        Yield the PIDs of both, by role, once calls succeed.
-        """
+        """Run the service and a Restate node with its data in `directory`. Once calls succeed, yield their PIDs by role."""
         node = [str(self._binary), "--no-logo", "--listen-mode=tcp", f"--bind-ip={HOST}", f"--advertised-host={HOST}"]
         granian = [sys.executable, "-m", "granian", "--interface=asginl", "--loop=uvloop", f"--host={HOST}"]
         service = [*granian, f"--port={SERVICE_PORT}", "--factory", f"{__package__}.restate_service:application"]

@@ -54,10 +54,7 @@ def _deploy(directory: Path, configuration: str, progress: Progress, timeout_s: 
     with running_system(SystemOptions(data=directory, partitions=PARTITIONS, timeout_s=timeout_s), progress) as system:
 
         def leader() -> list[int]:
-            """Return the PIDs that the failover test kills: a SessionActor and a store.
-
-            Both are killed, because in the compared systems one leader process both orders and stores messages.
-            """
+            """Return the PIDs of a SessionActor and a store, because the leader of a compared system both orders and stores."""
             status = system.status()
             partition = status["partitions"][0]
             return [status["actors"][name]["pid"] for name in (partition["actor"] or "", partition["stores"][0])]

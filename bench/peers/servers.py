@@ -48,7 +48,6 @@ def missing_library(module: str, package: str) -> list[str]:
 
 
 def free_ports(count: int) -> list[int]:
-    """Return distinct ports that are free on loopback now."""
     candidates = iter(random.sample(PORTS, count * PORTS_TRIED))
     return [free_port(candidates, HOST) for _ in range(count)]
 

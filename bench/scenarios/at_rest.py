@@ -42,8 +42,6 @@ from trilogue.cluster.status_types import SystemStatus
 
 
 def idle(bench: Bench, *, seconds: int, after: int) -> BenchOutcome:
-    """Measure the CPU use of an idle system's actors, and at the same time that of as many empty actors on the same Ray."""
-
     def at_rest() -> tuple[int, float, float]:
         pids = [int(one["pid"]) for one in system.status()["actors"].values()]
         with empty_actors(len(pids)) as empty:
@@ -189,7 +187,6 @@ class RestartableSystem:
         raise Unavailable(f"the system in {self._data} did not become healthy within {self._timeout_s:.0f} s")
 
     def kill(self) -> None:
-        """Send SIGKILL to all actors, the raylet, the GCS and all other processes of the system's Ray cluster."""
         known = read_run_file(data_run_file(self._data))
         deadline = time.monotonic() + limits.KILL_TIMEOUT_S
         while known is not None and (found := members(known.ray)) and time.monotonic() < deadline:

@@ -87,7 +87,6 @@ class Beside:
         return len(self.timings["send"]) / users.LIGHT_PER_S
 
     def latency_ms(self, operation: str, percent: int) -> float:
-        """Return a percentile, rounded down to the next observed latency."""
         latencies_s = [one.latency_s for one in self.timings[operation]]
         return round(1000 * float(np.percentile(latencies_s, percent, method="lower")), 1)
 

@@ -67,7 +67,6 @@ class Injection(NamedTuple):
 
 
 def failover(bench: Bench, *, kills: int, kill: str, pause: bool) -> BenchOutcome:
-    """Measure how long acks stall when actors are killed in turn while one client keeps sending."""
     settings = {
         "kill": kill,
         "pause_s": limits.PAUSE_S if pause else 0,

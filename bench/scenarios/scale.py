@@ -1,10 +1,6 @@
-"""`trilogue bench scale`: the rates of waiting sends, calls and pipelined sends, by number of machines.
+"""`trilogue bench scale`: the rates of waiting sends, calls and pipelined sends, by number of machines (``harness.fleet``).
 
-The load grows with the system. Each machine has one partition, one store, one client, and for calls one worker.
-
-Simulated machines slow each other down, because they share a host. The *control* measures by how much: separate systems of the
-smallest size run at the same time, on as many machines as the largest system has. Their total is what perfect scaling gives.
-For the same reason, the systems that wait for their turn are frozen, together with their clients and workers.
+The load grows with the system. The *control* is the separate systems of `--control`, whose total is what perfect scaling gives.
 """
 
 import itertools
@@ -52,7 +48,6 @@ def scale(
     rounds: int,
     control: bool,
 ) -> BenchOutcome:
-    """Run the named workloads on each number of machines, which are simulated unless the Ray cluster has several."""
     ray_address = bench.options.ray_address
     available = machine_count(ray_address)
     fleet = real_fleet(available, machines, cores) if available > 1 else simulated_fleet(machines, cores)
@@ -184,7 +179,6 @@ class ScalePoint:
         return self.total.beside(other.total)
 
     def cpu_us(self, role: str) -> float | None:
-        """Return the role's median processor time per operation, or None if it is unknown."""
         known = [used for turn in self.total.turns if (used := turn.cpu_us.get(role)) is not None]
         return median(known) if known else None
 
@@ -205,8 +199,6 @@ class ScalePoint:
 
 @dataclass(frozen=True, slots=True)
 class _Curve:
-    """One workload on each number of machines, and on the separate systems."""
-
     shape: Shape
     points: Sequence[ScalePoint]
     control: ScalePoint | None = None

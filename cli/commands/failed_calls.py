@@ -129,7 +129,6 @@ def _kinds_with_advice(group: str, counts: FailedCounts | None, named: Sequence[
 
 
 def kinds_in_words(kinds: Sequence[FailedKind]) -> list[str]:
-    """Return the indented lines that a command shows before it asks."""
     lines = [f"  {_kind_in_words(one)}" for one in kinds[:PROBLEMS_SHOWN]]
     if rest := kinds[PROBLEMS_SHOWN:]:
         lines.append(f"  {counted(sum(one['count'] for one in rest), 'call')} of {counted(len(rest), 'more kind')}")
@@ -139,7 +138,6 @@ def kinds_in_words(kinds: Sequence[FailedKind]) -> list[str]:
 def confirm_resuming(
     kinds: Sequence[FailedKind], made_by_actors: int, left_out: LeftOutCounts, choice: Choice | None, confirmation: Confirmation
 ) -> None:
-    """Show what is about to be resumed, and return only if the user agrees."""
     many = counted(sum(one["count"] for one in kinds), "failed call")
     lines = [f"{many} to resume:", *kinds_in_words(kinds)]
     if made_by_actors:
@@ -150,7 +148,6 @@ def confirm_resuming(
 
 
 def confirm_choice(parked: Sequence[ParkedSession], choice: Choice, confirmation: Confirmation) -> None:
-    """Show the parked calls that are about to get a choice, and return only if the user agrees."""
     many = counted(len(parked), "parked call")
     lines = [f"{many} to resume:"]
     lines += [f"  {one['session']}: {_doubt_in(one['reason'])}" for one in parked[:PROBLEMS_SHOWN]]

@@ -90,7 +90,6 @@ def _stuck_in_words(status: GroupStatus, named: Sequence[object]) -> Lines:
 
 
 def _alike[T](sessions: Iterable[T], kind_of: Callable[[T], list[object]]) -> list[list[T]]:
-    """Sort the sessions into kinds, the most frequent first."""
     kinds: dict[tuple[object, ...], list[T]] = {}
     for one in sessions:
         kinds.setdefault((*kind_of(one),), []).append(one)

@@ -258,12 +258,10 @@ def describe_trim(session: str, first: int) -> str:
 
 
 def local_time(time_us: int) -> str:
-    """Format a time to the second, in this machine's time zone."""
     return time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(time_us / 1_000_000))
 
 
 def print_line(message: Message, prefix: str = "") -> None:
-    """Print seq, time, sender and text on one line."""
     when = local_time(shown_time_us(message))
     mark = f"({message.edit}) " if message.edit else ""
     if headers := message.headers:

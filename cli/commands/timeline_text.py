@@ -108,7 +108,6 @@ def _outcome_text(entry: TimelineEntry) -> str:
 
 
 def wait_text(wait: WaitStatus) -> str:
-    """Say what a sleeping call waits for, since when and until when."""
     kinds = {"sleep": wait["sleeps"], "signal": wait["signals"], "actor": wait["actors"]}
     awaited = ", ".join(f"{kind} {name!r}" for kind, names in kinds.items() for name in names)
     since = f" since {local_time(1000 * wait['since_ms'])}" if wait["since_ms"] else ""

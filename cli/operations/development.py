@@ -98,8 +98,6 @@ def _serving(system: LocatedSystem, options: GatewayOptions) -> Iterator[str]:
 
 
 class _Reloader:
-    """Keeps a worker running with the newest code that starts."""
-
     def __init__(self, target: str, project: Path, data: Path, say: Say) -> None:
         self._target = target
         self._say = say

@@ -62,7 +62,6 @@ def load_group(target: str) -> Group:
 
 
 async def groups_named(client: Client, only: str | None) -> list[str]:
-    """Return all groups, or only the one that is named, which must exist."""
     groups = await operator_commands.groups(client)
     if only is not None and only not in groups:
         raise UsageError(f"there is no app {only!r}; existing apps: {', '.join(groups) or 'none'}")
@@ -108,8 +107,6 @@ async def stop_calls(system: LocatedSystem, group: str, sessions: Sequence[str])
 
 
 def stop(system: LocatedSystem, group: str) -> list[str]:
-    """Stop the group's workers on all machines, and return their names."""
-
     async def check() -> None:
         async with client_of(system) as client:
             await groups_named(client, group)
@@ -273,7 +270,6 @@ async def having_failures(system: LocatedSystem, group: str, sessions: Sequence[
 
 
 def is_made_by_another_actor(failure: OpenFailedCall) -> bool:
-    """Return whether the call's sender is a handler or an actor, other than the called one."""
     sender = failure.note.continuation.sender
     return sender.startswith("@") and sender != GroupSessionNames(failure.group, 0, 1).sender(failure.session)
 

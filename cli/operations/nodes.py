@@ -72,9 +72,7 @@ def _is_in_service(machine: str, status: SystemStatus) -> bool:
 async def drain_machine(
     system: LocatedSystem, machine: str, *, undo: bool, timeout_s: float, progress: Progress
 ) -> MachineStatus:
-    """Drain the machine and wait until it is empty. With `undo`, put it back into service instead.
-
-    Return the machine's entry in `machines_of`.
+    """Drain the machine and wait until it is empty, or `undo` that. Return its entry in `machines_of`.
 
     Raises `Unavailable` if the drain is refused or times out. After a timeout the drain continues.
     """

@@ -34,7 +34,6 @@ class RememberedApp(NamedTuple):
     group: str = ""  # empty until the app has started
 
     def is_named(self, name: str) -> bool:
-        """Return whether `name` is the app's MODULE:APP, or its name."""
         return name in (self.target, self.group or self.target)
 
     def is_replaced_by(self, new: RememberedApp) -> bool:

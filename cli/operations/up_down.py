@@ -172,7 +172,6 @@ def _current_addresses(run_file: files.RunFile) -> dict[str, str]:
 
 
 def _record_addresses_on_machines(run_file: files.RunFile) -> files.RunFile:
-    """Record the current addresses of the actors and of Ray's head on every machine of the system."""
     run_file = replace(run_file, actors=_current_addresses(run_file))
     hosts = set(map(placement.machine_of, run_file.actors.values()))
     note(run_file)

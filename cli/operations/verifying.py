@@ -92,7 +92,6 @@ def discard_lost_frames(data: Path, before: dict[str, Any], bars: Bars) -> dict[
 
 
 def _backfill(data: Path, timeout_s: float, bars: Bars) -> None:
-    """Run the system until its stores are intact or the backfill stalls."""
     with start_isolated(settings_of(data=data, allow_tmpfs=True), timeout_s) as cluster:
         _verify_until_intact(LocatedSystem.of(cluster.run_file), bars)
 

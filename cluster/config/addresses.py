@@ -20,10 +20,9 @@ PORT_TRIES: Final = 200
 
 
 def listening(listen: str | None, machines: int, ray_host: str = LOOPBACK[0]) -> tuple[str, int]:
-    """Return the (host, first port) for the actors to listen on. Raises `LaunchError` if stores on several machines would share
-    an address.
+    """Return the (host, first port) for the actors to listen on. By default, that is Ray's address here, `ray_host`.
 
-    By default, the actors can be reached from wherever Ray can, whose node on this machine has the address `ray_host`.
+    Raises `LaunchError` if stores on several machines would share an address.
     """
     is_private = machines == 1 and ray_host in LOOPBACK
     host, port = split_listen(listen or f"{LOOPBACK[0] if is_private else ANY_HOST[0]}:0")
@@ -131,7 +130,6 @@ def network_address(host: str) -> str:
 
 
 def is_same_host(first: str, second: str) -> bool:
-    """Return whether two names or addresses belong to the same machine."""
     if first == second:
         return True
     ones, others = {*resolved(first)}, {*resolved(second)}
@@ -139,7 +137,6 @@ def is_same_host(first: str, second: str) -> bool:
 
 
 def is_same_address(first: str, second: str) -> bool:
-    """Return whether two addresses (HOST:PORT) name the same port of the same machine."""
     (host, _, port), (other_host, _, other_port) = first.rpartition(":"), second.rpartition(":")
     return port == other_port and is_same_host(host, other_host)
 

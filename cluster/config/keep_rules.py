@@ -166,7 +166,6 @@ def check_removed(rules: Sequence[RetentionRule], removed: Sequence[str]) -> Non
 
 
 def options_text(rules: Iterable[Sequence[Any]]) -> str:
-    """Format rules as the options of `trilogue up` that set them."""
     texts = (f"{pattern}={_what_text(keep_s, last)}".replace("'", "'\\''") for pattern, keep_s, last in rules)
     return " ".join(f"--keep '{text}'" for text in texts) or f"--keep {NONE}"
 

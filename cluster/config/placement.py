@@ -1,5 +1,4 @@
-"""Chooses each actor's machine and each store's directory. A store runs where its directory is, even if the machine's address
-has changed."""
+"""Chooses each actor's machine and each store's directory. A store follows its directory, even to a new address."""
 
 import ipaddress
 from collections import Counter
@@ -69,7 +68,6 @@ def across_zones(machines: Sequence[str], zones: Mapping[str, str], taken: Seque
 
 
 def fitting(record: ClusterRecord, nodes: Iterable[RayNode]) -> list[RayNode]:
-    """Return the nodes that have all the labels and resources in `record.on`."""
     return [node for node in nodes if node.has.issuperset(record.on)]
 
 
@@ -94,10 +92,9 @@ def spot_warning(record: ClusterRecord, hosts: Mapping[str, str], nodes: Iterabl
 
 
 def plan(record: ClusterRecord, nodes: Sequence[RayNode], here: RayNode, found: Mapping[str, str]) -> dict[str, str]:
-    """Return {store: machine}. A store in `found` stays on the machine where its directory was found.
+    """Return {store: machine}. `found` has the machines on which the stores' directories were found.
 
-    A new store goes to the machine with the fewest stores, preferring the zone with the fewest, and then `here`. If an existing
-    store's directory was not found, its machine is down or has lost the directory. The store stays assigned to that machine.
+    A store whose directory was not found keeps its machine, which is down or has lost the directory.
     """
     names = store_names(record)
     before = record.places.hosts if record.places is not None else {}
@@ -118,10 +115,7 @@ def plan(record: ClusterRecord, nodes: Sequence[RayNode], here: RayNode, found: 
 
 
 def check_on(record: ClusterRecord, hosts: Mapping[str, str], nodes: Sequence[RayNode]) -> None:
-    """Raise `InvalidSettings` if too few stores are on nodes that match `record.on`.
-
-    Stores on machines that are down count as matching.
-    """
+    """Raise `InvalidSettings` if too few stores are on nodes that match `record.on`. A machine that is down matches."""
     what, fit = " and ".join(record.on), {node.host for node in fitting(record, nodes)}
     if record.on and not fit:
         advice = "start Ray on some nodes with --labels or --resources, or use all nodes with `--on any`"
@@ -138,10 +132,7 @@ def check_on(record: ClusterRecord, hosts: Mapping[str, str], nodes: Sequence[Ra
 def lacking(
     record: ClusterRecord, actors: Mapping[str | None, int], nodes: Iterable[RayNode], free: Mapping[str, Mapping[str, float]]
 ) -> str:
-    """Return a one-line description of a node that lacks resources for its actors, or "" if there is no such node.
-
-    `actors` is the number of planned actors by node id. `free` holds the unreserved resources by node id.
-    """
+    """Describe a node that lacks resources, or return "". `actors` (planned) and `free` (unreserved) are by node id."""
     for node in nodes:
         count, has = actors.get(node.node_id, 0), free.get(node.node_id, {})
         cpus, memory = has.get("CPU", 0), int(has.get("memory", 0))
@@ -155,29 +146,22 @@ def lacking(
 
 
 def own_directory(record: ClusterRecord, store: str, data: Path) -> str:
-    """Return the store's local directory: the path in its URL, or a subdirectory of `data`.
-
-    A Redis store also has a local directory, for its lock and for `witness.json`. That file records what the server has
-    acknowledged.
-    """
+    """Return the store's local directory. A Redis store has one too, for its lock and for what its server has acknowledged."""
     url = record.url_of(store)
     return url.removeprefix(FILE) if url.startswith(FILE) else str(data / store)
 
 
 def node_of(store: str, hosts: Mapping[str, str], nodes: Iterable[RayNode]) -> str | None:
-    """Return the id of the node that should run `store`, or None if its machine has no live node. The stores of a machine with
-    several nodes (a simulated cluster) are spread over those nodes."""
+    """Return the id of the store's node, or None. The nodes of one machine (a simulated cluster) share its stores."""
     on_host = sorted(node.node_id for node in nodes if node.host == hosts[store])
     neighbours = [name for name, host in hosts.items() if host == hosts[store]]
     return on_host[neighbours.index(store) % len(on_host)] if on_host else None
 
 
 def spread_over(number: int, nodes: Iterable[RayNode], others: Sequence[str] = ()) -> str | None:
-    """Return the id of the node for SessionActor `number`, or None if there are no nodes.
+    """Return the id of the node for SessionActor `number`, or None. `others` lists the other SessionActors' machines.
 
-    `others` lists the machines of the other SessionActors. The machine with the fewest SessionActors is chosen, and ties are
-    broken by zone, and then round-robin. Ray's SPREAD strategy is not used, because it would put actors that reserve no CPU on
-    the same node.
+    Ray's SPREAD strategy is not used, because it would put actors that reserve no CPU on the same node.
     """
     by_id = {node.node_id: node for node in sorted(nodes)}
     zones = zones_of(by_id.values())
@@ -189,11 +173,9 @@ def spread_over(number: int, nodes: Iterable[RayNode], others: Sequence[str] = (
 
 
 def session_actor_to_rebalance(at: Mapping[str, str], machines: Collection[str], spares: Collection[str]) -> list[str]:
-    """Pick at most one SessionActor to move off a crowded machine, preferably a spare.
+    """Pick at most one SessionActor to move, to even out first the actors and then the writers. `at` has their machines.
 
-    A machine is crowded if it runs at least two more SessionActors than some other machine. `at` maps actors to machines.
-    Nothing moves unless a spare exists to take over the partition. Once no machine is crowded, a writer is picked if its
-    machine has at least two more writers than that of a spare, which then takes over.
+    Nothing moves unless a spare exists to take over the partition.
     """
     count = Counter(at.values())
     if not spares or not count.keys() <= {*machines}:
@@ -220,11 +202,7 @@ def writers_to_move(writers: Sequence[str], machines: Collection[str]) -> int:
 def misplaced_supervisor(
     at: Mapping[str, str], homes: Collection[str], drained: Collection[str], zones: Mapping[str, str] = NO_ZONES
 ) -> list[str]:
-    """Pick at most one Supervisor to move.
-
-    A Supervisor must move if its machine is drained, or if it needlessly shares a machine or a zone with the other Supervisor.
-    Both Supervisors reach the same decision, so they never both get stopped.
-    """
+    """Pick at most one Supervisor to move. Both Supervisors reach the same decision, so they never both get stopped."""
 
     def closeness(machine: str) -> tuple[bool, int]:
         return machine == at[SUPERVISOR], in_zone_of(machine, [at[SUPERVISOR]], zones)
@@ -236,10 +214,7 @@ def misplaced_supervisor(
 
 
 def first_node_outside(taken: Collection[str], nodes: Sequence[RayNode]) -> str | None:
-    """Return the id of the first node whose machine is not in `taken`, if possible in another zone.
-
-    If all machines are taken, return the first node's id. Return None if `nodes` is empty.
-    """
+    """Return the id of a node outside the machines `taken`, if possible in another zone, or else of the first node, if any."""
     zones = zones_of(nodes)
     best = min(nodes, key=lambda node: (node.host in taken, in_zone_of(node.host, taken, zones) > 0), default=None)
     return best.node_id if best is not None else None
@@ -282,7 +257,6 @@ def machine_name(host: str) -> str:
 
 
 def machine_of(address: str) -> str:
-    """Return the `machine_name` of an actor's "host:port"."""
     return machine_name(address.rpartition(":")[0])
 
 

@@ -265,7 +265,6 @@ def parse_size(text: str) -> Fraction:
 
 
 def _terms(text: str) -> list[tuple[Fraction, str]]:
-    """Split the text into one or more numbers, each with the unit after it."""
     text = text.strip()
     if len(text) > TEXT_CHARACTERS_MAX:
         raise ValueError("it is too long")

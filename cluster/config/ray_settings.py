@@ -36,7 +36,6 @@ class Lack(NamedTuple):
 
 
 def keeps_tables(variables: Mapping[str, str]) -> bool:
-    """Return whether a head with these variables still has its tables after a restart."""
     return variables.get(TABLES) == "rocksdb" or "RAY_REDIS_ADDRESS" in variables
 
 

@@ -50,12 +50,10 @@ BOUNDS: Final = {
     "spare_sessions": (0, SPARE_SESSIONS_MAX),
 }
 CHANGEABLE_AT_RESTART: Final = ("cpus", "memory", "tls", "mutual")
-"""Settings that can change only at a restart."""
 REDUNDANCY: Final = ("copies", "stores", "min_copies", "spare_sessions")
 """Settings that change together when data with one copy gets more."""
 OF_RULES: Final = ("keep_rules", "removed_rules")
 CHANGEABLE: Final = (*REDUNDANCY, "keep_s", "keep_bytes", *OF_RULES, "on")
-"""Settings that can change while the system runs."""
 LOOPBACK: Final = ("127.0.0.1", "localhost", "::1")
 ANY_HOST: Final = ("0.0.0.0", "::")
 FILE: Final = "file://"
@@ -311,7 +309,6 @@ def _create(settings: Settings) -> ClusterRecord:
 
 
 def _token(data: Path) -> str:
-    """Read the system's token, or create it at the first start."""
     path = data / "token"
     try:
         token = read_text(path).strip()
@@ -464,12 +461,10 @@ def check_running(settings: Settings, record: ClusterRecord, address: str, stop_
 
 
 def changes(settings: Settings) -> dict[str, Any]:
-    """Return the requested settings that can be changed while the system runs."""
     return {name: value for name in CHANGEABLE if (value := getattr(settings, name)) is not None}
 
 
 def option_text(name: str, value: Any) -> str:
-    """Format a setting as an option of `trilogue up`."""
     texts: dict[str, Callable[[], str]] = {
         "keep_s": lambda: f"--keep-for {quantities.time_text(value)}",
         "keep_bytes": lambda: f"--keep-bytes {quantities.bytes_text(value)}",

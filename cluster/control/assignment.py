@@ -10,9 +10,6 @@ after `supervisor_silent_ms`, or later if its recent responses were slow (``prot
 one order at a time. If the spare refuses, fails, or takes longer than `supervisor_take_ms`, another one gets it. Should
 session-3 return, it exits on its own.
 
-Spares that have not yet failed to take this partition are preferred, then those on the machines with the fewest writers, then
-the one with the partition's number, and then those whose number matches no partition.
-
 A SessionActor that must leave its machine gets no orders, and is stopped at once if it owns no partition. Owners are stopped
 one at a time, and only while every partition is served and a spare exists.
 """
@@ -40,8 +37,6 @@ class ActorReportedEvent(NamedTuple):
 
 
 class ActorDisconnectedEvent(NamedTuple):
-    """The connection to a SessionActor was lost."""
-
     name: str
     now_ms: int
 
@@ -78,8 +73,6 @@ class DesiredActorsEvent(NamedTuple):
 
 
 class AssignmentTickEvent(NamedTuple):
-    """A periodic timer tick, which drives the timeouts."""
-
     now_ms: int
 
 
@@ -125,8 +118,6 @@ class PartitionServingStatus(NamedTuple):
 
 @dataclass(slots=True)
 class _Actor:
-    """A SessionActor's latest report, and the partition it was ordered to take over."""
-
     name: str
     number: int
     detector: FailureDetector | None = None  # created at the first response on the current connection
@@ -138,8 +129,6 @@ class _Actor:
 
 @dataclass(slots=True)
 class _PartitionAssignment:
-    """A partition's highest known epoch, its owner, its pending takeover order, and the times of failed takeovers."""
-
     orphan_ms: int  # when the partition lost its owner
     epoch: int = 0
     owner: str = ""
@@ -213,11 +202,9 @@ class Assignment:
         return statuses
 
     def owner_of(self, log: int) -> str:
-        """Return the SessionActor that owns the log, or "" if there is none."""
         return self._partitions[log].owner if log in self._partitions else ""
 
     def spares(self) -> list[str]:
-        """Return the SessionActors that are available for a takeover."""
         return [name for name, actor in self._actors.items() if self._is_spare(actor)]
 
     def _state_of(self, partition: _PartitionAssignment) -> str:

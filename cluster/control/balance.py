@@ -60,8 +60,6 @@ class Site(NamedTuple):
 
 
 class Move(NamedTuple):
-    """The replica of `log` moves from the store `source` to the store `target`."""
-
     log: int
     source: str
     target: str
@@ -264,8 +262,6 @@ class LogReport(NamedTuple):
 
 
 class Leftover(NamedTuple):
-    """The frames of `log` on a store that is not its replica."""
-
     log: int
     store: str
 

@@ -56,7 +56,6 @@ class Coordinator:
         self.all_open_s = state.clock()  # when all partitions were last observed open
 
     def handle(self, event: assignment.Event) -> None:
-        """Pass the event to the `Assignment` state machine, and execute the resulting effects."""
         for effect in self.assignment.handle(event):
             if isinstance(effect, assignment.OrderTakeoverEffect):
                 spawn(self._order(*effect), f"order to {effect.name}")
@@ -79,13 +78,11 @@ class Coordinator:
             self.handle(assignment.TakeoverStartedEvent(name, partition, self._state.now_ms()))
 
     async def _wait_for_settings(self) -> None:
-        """Wait until the settings are good enough for a takeover."""
         state = self._state
         if state.desired.record.copies == 1 or len(state.stores) < FOUNDERS:
             await state.is_current.wait()
 
     def publish(self) -> None:
-        """Send the current desired state to the `RegisterKeeper`, the `Assignment` and every SessionActor."""
         self.leaving_stores, self.retired_stores = self._state.leaving_stores, self._state.retired_stores
         self.voter_set = self.register.voter_set
         self.register.change(self._state.stores, self.leaving_stores, self._state.store_zones)
@@ -166,10 +163,7 @@ class Coordinator:
         return True
 
     async def needed_stores(self) -> set[str] | None:
-        """Return the stores that vote or hold part of a log.
-
-        Return None if a partition is not open, because that partition may need any store.
-        """
+        """Return the stores that vote or hold part of a log, or None if a partition is not open, and so may need any store."""
         needed = {*self.register.voter_set.acceptors}
         for log, partition in zip(self._published.logs, self.assignment.serving(), strict=True):
             if (owner := self._state.connection_to(partition.owner)) is None:
@@ -237,7 +231,6 @@ class ActorWatcher:
         spawn(self._watch(name, self.state.watched.setdefault(name, WatchedActor())), f"watch of {name}")
 
     def watch_new(self) -> None:
-        """Watch all actors that should run, and look for the SessionActors that should not."""
         for name in (*self.state.actors, *self.state.former_sessions):
             if name not in self.state.watched:
                 self.watch(name)

@@ -35,8 +35,6 @@ _NOT_BEGUN: Final = InheritanceStatus(copied=0, frames=0, checked=0, is_ready=Fa
 
 
 class Divider:
-    """Begins, continues and abandons divisions."""
-
     def __init__(self, state: SupervisorState, leadership: Leadership, coordinator: Coordinator, changes: Reconfigurer) -> None:
         self._state = state
         self._leadership = leadership
@@ -47,7 +45,6 @@ class Divider:
         self._may_be_behind = True  # Whether the register may have a decision that this Supervisor does not know.
 
     def status(self) -> DivisionStatus | None:
-        """Return the progress of the running division, or None if there is none."""
         layouts, children = self._state.layouts, self._children
         if layouts.children is None or layouts.parents is None:
             return None
@@ -61,7 +58,6 @@ class Divider:
         }
 
     async def run(self) -> None:
-        """While this Supervisor leads, take each step when it is due."""
         while True:
             await asyncio.sleep(IDLE_S if self._state.layouts.beside is None else LOOK_S)
             if not self._leadership.leads:
@@ -154,7 +150,6 @@ class Divider:
         return self._adopt(data if isinstance(outcome, ValueWritten) else outcome.data) == step
 
     def _adopt(self, decision: bytes | None) -> Layouts | None:
-        """Act on the register's decision, if there is one."""
         self._may_be_behind = False
         if not decision:
             return None

@@ -125,7 +125,6 @@ class RayDeployment:
         return create_actor(session, (session_config(self._desired, name), self._book), node, **options)
 
     def lacking(self) -> str:
-        """Return a one-line description of a node that lacks resources for its actors, or "" if there is no such node."""
         record, nodes = self._desired.record, living_nodes()
         actors = Counter(self._node_for(name, nodes) for name in (*store_names(record), *session_names(record)))
         return placement.lacking(record, actors, nodes, machines.free_resources() or {})
@@ -145,7 +144,6 @@ class RayDeployment:
         return placement.spread_over(session_names(record).index(name), homes or self._lasting(usable, nodes) or usable, others)
 
     def _lasting(self, some: list[RayNode], nodes: list[RayNode]) -> list[RayNode]:
-        """Return `some` of the living `nodes` without those that are left to the autoscaler."""
         unused = {node.node_id for node in _marked(nodes) if node.is_left_alone(self.moved(self._desired.record))}
         return [node for node in some if node.node_id not in unused]
 
@@ -259,8 +257,7 @@ class RayDeployment:
         return self._desired
 
     def _find_moved_store(self, name: str, nodes: list[RayNode]) -> None:
-        """If the store's machine is down, look for the store on newly joined machines, in case the machine's address
-        changed."""
+        """If the store's machine is down, look for the store on newly joined machines, in case its address has changed."""
         live = {node.host for node in nodes}
         if self._hosts[name] in live:
             return

@@ -93,7 +93,6 @@ class Reconfigurer:
         self.growth = Growth(self._state.limits)
 
     async def run(self) -> None:
-        """Load the newest ClusterRecord, then periodically check the machines and stop misplaced actors."""
         state = self._state
         coordinator = self._coordinator
         sent_addresses = dict[str, str]()
@@ -202,7 +201,6 @@ class Reconfigurer:
             return not state.problem
 
     async def _check_machines(self) -> None:
-        """Evacuate machines that must no longer be used, and add stores where they are needed."""
         state = self._state
         try:
             machines = await _call_ray(state.deployment.machines)
@@ -219,14 +217,12 @@ class Reconfigurer:
             self._usable = set()
 
     async def _evacuated_stores(self) -> list[str]:
-        """Return the running stores on drained machines that neither a partition nor the voter set still needs."""
         running = self._state.connections(self._coordinator.leaving_stores).keys()
         needed = await self._coordinator.needed_stores() if running and self._coordinator.register.has_polled else None
         return sorted(running - needed) if needed is not None else []
 
     @property
     def writers_left(self) -> int:
-        """The number of writers that have yet to move to another machine."""
         state = self._state
         if not state.desired.record.spare_sessions or state.layouts.beside is not None:
             return 0

@@ -82,11 +82,7 @@ class VoterSetWatch:
     def update(
         self, voter_set: VoterSet, acceptors: Mapping[str, str], now_ms: int, machines: Mapping[str, str] = MappingProxyType({})
     ) -> tuple[str, ...] | None:
-        """Return the new voters, or None if no change is needed.
-
-        `acceptors` holds the acceptor id of each store that has just responded. `machines` holds each store's machine, if it is
-        known.
-        """
+        """Return the new voters, or None for no change. `acceptors` has the id of each store that has just responded."""
         self.note_responses(acceptors, now_ms)
         self._up_since_ms = {name: self._up_since_ms.get(name, self._awake.ms) for name in acceptors}
         self._starting_ms = {
@@ -99,7 +95,6 @@ class VoterSetWatch:
         spares = [name for name in self._stores if name in acceptors and name not in (*wanted, *self._leaving)]
 
         def voters_beside(name: str, without: str = "") -> tuple[int, ...]:
-            """Count the other voters on the store's machine, and in its zone."""
             others = [other for other in wanted if other not in (name, without)]
             return tuple(sum(at.get(one, one) == at.get(name, name) for one in others) for at in (machines, self.zones))
 

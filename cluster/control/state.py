@@ -174,7 +174,6 @@ class SupervisorState:
 
     @property
     def addresses(self) -> dict[str, str]:
-        """The last known address of each actor that should be running."""
         retired = self.retired_stores.union(name for name in self.former_sessions if self.connection_to(name) is None)
         others = {name: actor.address for name, actor in self.watched.items() if actor.address and name not in retired}
         return others | {self.name: self.address}
@@ -231,7 +230,6 @@ class Leadership:
             self._has_reached_all = all(map(state.connection_to, state.watched.keys() - state.retired_stores))
 
     async def poll_other(self, other: Connection) -> None:
-        """Poll whether the other Supervisor leads. If it has an older ClusterRecord, send it this Supervisor's record."""
         while not other.closed:
             with contextlib.suppress(Unavailable, Refused):
                 match await other.request(wire.Ping(), timeout_ms=self._limits.supervisor_silent_ms):

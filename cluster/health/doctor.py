@@ -211,7 +211,6 @@ def _of_guarded_head(head: str, others: int) -> Iterator[Finding]:
 
 
 def of_disk(where: str, facts: Mapping[str, Any]) -> Iterator[Finding]:
-    """Evaluate the disk measurements that `checkup` took on one machine."""
     if "disk_problem" in facts:
         yield _check(
             kinds.DISK_UNUSABLE,
@@ -230,7 +229,6 @@ def of_disk(where: str, facts: Mapping[str, Any]) -> Iterator[Finding]:
 
 
 def of_space(topic: str, where: str, free_bytes: int | None, total_bytes: int | None) -> Iterator[Finding]:
-    """Evaluate the free space of a disk or a Redis server, unless it is unlimited."""
     if free_bytes is not None and total_bytes is not None:
         kind = kinds.DISK_ALMOST_FULL
         advice = kind.remedy if free_bytes < FREE_SHARE_MIN * total_bytes else ""
@@ -247,7 +245,6 @@ def of_clock(where: str, before_us: int, clock_us: int, after_us: int) -> Findin
 
 
 def of_machines(machines: Mapping[str, Mapping[str, Any]]) -> Iterator[Finding]:
-    """Evaluate each machine's `checkup` results: open-file limit, memory settings, certificate and versions."""
     versions = defaultdict[str, list[str]](list)
     for where, facts in machines.items():
         versions[", ".join(f"{name} {number}" for name, number in facts["versions"].items())].append(where)
@@ -287,7 +284,6 @@ def _of_certificate(where: str, pem: bytes) -> Finding:
 
 
 def of_actors(actors: Mapping[str, AnyActorStatus]) -> Iterator[Finding]:
-    """Evaluate Ray's settings, the actors' ports, TLS and the tokens."""
     addresses = {name: split_address(one["address"]) for name, one in actors.items()}
     is_open, leader = any(host not in LOOPBACK for host, _ in addresses.values()), leading(actors)
     if leader is not None and leader["ray_has_token"] is False:
@@ -311,8 +307,6 @@ SET_UP_EVERY_S: Final = 600.0
 
 
 class Look(NamedTuple):
-    """What is known of a system at one moment."""
-
     status: SystemStatus
     groups: list[GroupStatus]
     problems: list[HealthProblem]

@@ -249,7 +249,6 @@ def choices_in_words(names: Sequence[str], named: Sequence[object]) -> str:
 
 
 def lags_in_words(readers: Sequence[ReaderStatus]) -> dict[str, str]:
-    """Describe these shares, by their readers' names."""
     parts: dict[str, list[str]] = {}
     for one in readers:
         lag = "unknown" if one["lag_s"] is None else duration(one["lag_s"]) if one["lag_s"] else "none"

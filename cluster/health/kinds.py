@@ -43,7 +43,6 @@ class ProblemKind(NamedTuple):
     shares_alert_of: str = ""
 
     def problem(self, sentence: str, remedy: str = "", subject: object = "") -> HealthProblem:
-        """Return a problem of this kind. The remedy defaults to that of the kind."""
         return HealthProblem(self, sentence, remedy or self.remedy, str(subject))
 
 
@@ -79,13 +78,11 @@ def _add(kind: ProblemKind) -> ProblemKind:
 
 
 def worst_first(problems: Iterable[HealthProblem]) -> list[HealthProblem]:
-    """Sort problems by severity, and then as in `KINDS`."""
     names = [*KINDS]
     return sorted(problems, key=lambda one: (SEVERITIES.index(one.kind.severity), names.index(one.kind.name)))
 
 
 def passes(command: Command, problems: Iterable[HealthProblem]) -> bool:
-    """Return whether the command exits with 0 despite these problems."""
     return not any(command in one.kind.fails for one in problems)
 
 
@@ -395,8 +392,5 @@ PERSISTENT_S: Final = 10
 
 
 def persistently_failing(group: GroupStatus) -> list[FailingSession]:
-    """Return the sessions that have been failing for `PERSISTENT_S`.
-
-    Health checks count only these, because a brief retry of a step is routine.
-    """
+    """Return the sessions that have been failing for `PERSISTENT_S`. Only these count, because a brief retry is routine."""
     return [one for one in group.get("failing", ()) if one["status"] == CallStatus.FAILING and one["for_s"] >= PERSISTENT_S]

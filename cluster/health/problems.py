@@ -173,7 +173,6 @@ def saturation(found: status_types.SystemStatus) -> Iterator[kinds.HealthProblem
 
 
 def _overdue_retention(actors: Mapping[str, status_types.AnyActorStatus]) -> Iterator[kinds.HealthProblem]:
-    """Describe each partition whose retention is behind."""
     for one in session_actors_in(actors).values():
         if (behind_s := one["retention_behind_s"]) > kinds.RETENTION_BEHIND_S_MAX:
             why = one["retention_problem"] or "its stores are slow, or accept no writes"
@@ -184,7 +183,6 @@ def _overdue_retention(actors: Mapping[str, status_types.AnyActorStatus]) -> Ite
 
 
 def head_problems(found: status_types.RunFacts) -> Iterator[kinds.HealthProblem]:
-    """Yield a problem if Ray's head does not respond."""
     ray = found.get("ray")
     if ray is None or ray.get("answers") is not False:
         return
@@ -222,7 +220,7 @@ def crowded_groups(found: status_types.SystemStatus) -> Iterator[kinds.HealthPro
 
 
 def _incomplete_groups(actors: Mapping[str, status_types.AnyActorStatus]) -> Iterator[kinds.HealthProblem]:
-    """Ray gives a worker up if it cannot start on a new node, for example. One that any writer sees is not missing."""
+    """Report groups that lack workers, as when Ray gives one up on a new node. A worker that any writer sees is not missing."""
     vacant: dict[str, int] = {}
     for writer in session_actors_in(actors).values():
         for group, count in writer["vacant_slots"].items():
@@ -235,7 +233,7 @@ def _incomplete_groups(actors: Mapping[str, status_types.AnyActorStatus]) -> Ite
 
 
 def _copies_together(found: status_types.SystemStatus) -> Iterator[kinds.HealthProblem]:
-    """The remaining machines take over a lost machine's copies, after which no copy is missing."""
+    """Report copies that share a machine. That happens after the loss of another one, and no copy then counts as missing."""
     supervisor = leading(found["actors"])
     if supervisor is None:
         return
@@ -253,7 +251,6 @@ def _copies_together(found: status_types.SystemStatus) -> Iterator[kinds.HealthP
 
 
 def missing_actors(found: status_types.SystemStatus) -> Iterator[kinds.HealthProblem]:
-    """Describe which actors do not respond, why, and what to do."""
     missing, supervisor = found["missing"], leading(found["actors"])
     if not missing:
         return
@@ -281,7 +278,6 @@ def _silent_gateways(found: status_types.SystemStatus) -> Iterator[kinds.HealthP
 
 
 def voters_in_words(register: status_types.RegisterStatus) -> str:
-    """Describe the metadata quorum: its voters, and the missing ones."""
     gone, voting = register["gone"], register["answering"]
     absent = [f"{name} ({gone[name]})" if name in gone else name for name in register["stores"] if name not in voting]
     return f"formed by {', '.join(register['stores'])}" + (f"; missing: {', '.join(absent)}" if absent else "")
@@ -296,8 +292,6 @@ def _unavailable_in_words(register: status_types.RegisterStatus, missing: Sequen
 
 
 def margins_in_words(found: status_types.Margins) -> str:
-    """Describe in one line how many more stores can be lost."""
-
     def describe(one: status_types.Margin) -> str:
         if one["in_turn"] is None:
             return "already stopped"
@@ -307,7 +301,6 @@ def margins_in_words(found: status_types.Margins) -> str:
 
 
 def clock_problems(found: status_types.SystemStatus) -> Iterator[kinds.HealthProblem]:
-    """Yield a problem for each clock that is off by more than `CLOCK_ERROR_S_MAX`."""
     for one in found["partitions"]:
         if (ahead_s := one["clock_ahead_s"] or 0) > kinds.CLOCK_ERROR_S_MAX:
             sentence = f"partition {one['partition']}: new messages get timestamps {_span(ahead_s)} ahead of the stores' clocks"
@@ -325,7 +318,6 @@ def _span(seconds: float) -> str:
 
 
 def low_priority(actors: Mapping[str, status_types.AnyActorStatus]) -> Iterator[kinds.HealthProblem]:
-    """Yield a problem if stores or SessionActors run with a positive `nice` value."""
     niceness = max((one["niceness"] for one in actors.values() if one["role"] != "supervisor"), default=0)
     if niceness > 0:
         yield kinds.LOW_PRIORITY.problem(f"the actors run at niceness {niceness}, so busy programs starve them")

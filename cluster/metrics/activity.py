@@ -44,7 +44,6 @@ def activity_between(before: AnyActorStatus | None, now: AnyActorStatus | None, 
 
 
 def total_activity(before: Mapping[str, AnyActorStatus], now: Mapping[str, AnyActorStatus], seconds: float) -> ActorActivity:
-    """Compute the activity of all SessionActors between two statuses of a system."""
     received_per_s = sent_per_s = 0.0
     waits = [0] * (len(BUCKETS_S) + 1)
     for name, actor in now.items():

@@ -186,8 +186,6 @@ METRICS: Final[tuple[Metric[Any], ...]] = (
 
 
 class MetricSample(NamedTuple):
-    """The current value of one Prometheus time series."""
-
     metric: Metric[Any]
     name: str
     labels: dict[str, str]

@@ -78,7 +78,6 @@ class Reporter:
         self._supervisors: list[str] = []
 
     async def run(self) -> None:
-        """Send reports periodically until cancelled."""
         while True:
             await self._find_supervisors()
             await self.report(OPEN)

@@ -227,7 +227,7 @@ class _Deploy:
             logger.warning("%s has not started yet: %s", worker.name, why)
 
     def _may_hold(self, node: str) -> bool:
-        """While no node has room, Ray may name any node. A node that has joined during the deploy may be meant for it."""
+        """Return whether the node could hold a worker, or has joined since. While no node has room, Ray may name any node."""
         return node not in self._totals or workers.count_fitting(self._wanted, [self._totals[node]]) > 0
 
     def _restore(self, error: BaseException) -> None:

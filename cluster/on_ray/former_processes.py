@@ -31,7 +31,6 @@ class ActorProcess(NamedTuple):
     options: Mapping[str, Any] | None = None
 
     def is_listening(self) -> bool:
-        """Return whether this process can see that the other one listens on its port."""
         with contextlib.suppress(psutil.Error):
             sockets = psutil.Process(self.pid).net_connections("tcp")
             return any(one.status == psutil.CONN_LISTEN and one.laddr and one.laddr.port == self.port for one in sockets)

@@ -74,7 +74,6 @@ assertions."""
 
 
 def head_environment(token_file: Path) -> dict[str, str]:
-    """Return the environment variables needed to start our head or connect to it."""
     return {"RAY_AUTH_MODE": "token", "RAY_AUTH_TOKEN_PATH": str(token_file), **OWN_RAY_ENVIRONMENT}
 
 
@@ -397,10 +396,7 @@ def end_head(ray_run: RayRun, data: Path) -> int:
 
 
 def keep_logs(temp_dir: str, data: Path) -> None:
-    """Move Ray's latest logs to DATA/logs/ray and remove `temp_dir`.
-
-    Do nothing unless `temp_dir` is named like the temporary directories that trilogue creates.
-    """
+    """Move Ray's latest logs to DATA/logs/ray and remove `temp_dir`, but only if trilogue has named that directory."""
     directory = Path(temp_dir)
     if not temp_dir or not directory.name.startswith("trilogue-") or not directory.is_dir():
         return
@@ -481,7 +477,6 @@ def boot_mark() -> str:
 
 
 def alive(pid: int) -> bool:
-    """Return whether the process exists and is not a zombie."""
     try:
         return bool(psutil.Process(pid).status() != psutil.STATUS_ZOMBIE)
     except psutil.Error:
@@ -489,14 +484,12 @@ def alive(pid: int) -> bool:
 
 
 def name_of(process: psutil.Process) -> str:
-    """Return the process's name, or "" if it has just exited."""
     with contextlib.suppress(psutil.Error):
         return str(process.name())
     return ""
 
 
 def wait_for_actors(pids: Iterable[int], timeout_ms: int) -> None:
-    """Wait for the local Ray actors among `pids` to exit."""
     actors = []
     for pid in pids:
         with contextlib.suppress(psutil.Error):

@@ -1,8 +1,4 @@
-"""`launch` starts a system on Ray or in this process, or finds the running one, and returns a `Cluster`.
-
-`Cluster` stops Ray only if `launch` started it. Leaving the `with` block does not stop a system that was already running, and a
-forked child process never stops its parent's system.
-"""
+"""`launch` starts a system on Ray or in this process, or finds the running one, and returns a `Cluster`."""
 
 import atexit
 import contextlib
@@ -110,7 +106,6 @@ class Cluster:
         return run(gather(LocatedSystem(known.addresses, self.token, known, tls=known.tls)))
 
     def _grow(self, settings: Settings, timeout_s: float) -> None:
-        """Add the copies and partitions that `settings` ask for."""
         record = self._desired.record
         adds_copies = leaves_one_copy(settings, record) or (record.is_adding_copies and settings.copies is not None)
         # A program that starts again with its old number does not abandon an operator's division.
@@ -398,7 +393,6 @@ def find_running(settings: Settings, *, data_is_given: bool) -> Cluster | None:
 
 
 def _check_settings(settings: Settings, desired: Desired) -> None:
-    """Raise `SettingsDiffer` unless the running system has these settings."""
     address = join_address(desired.host, desired.places.ports.get(files.store_name(1), 0))
     check_running(settings, desired.record, address)
     record = desired.record

@@ -91,8 +91,6 @@ def _migrate_here(stores: Sequence[StoreLocation], check_only: bool) -> None:
 
 
 class _ProgressLines:
-    """Prints a progress line when a store's migration starts, and then every `PROGRESS_INTERVAL_S`."""
-
     def __init__(self) -> None:
         self._store, self._due_s = "", 0.0
 

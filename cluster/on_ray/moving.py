@@ -103,7 +103,6 @@ class RayMove:
         self.run_file = replace(known, ray=RayRun(ray_address), actors=actors, former=actors)
 
     def move_actors(self) -> None:
-        """Move all actors, and return when the system is whole."""
         self._check_machines()
         if not self._has_supervisor():
             self._begin()
@@ -186,7 +185,6 @@ class RayMove:
         self.run_file = replace(self.run_file, logs=place.logs)
 
     def _on_machines(self, task: Callable[..., None], *arguments: object) -> None:
-        """Run the task here, and on each live machine that has actors or should have stores."""
         assert self.record.places is not None
         nodes = self._nodes_on(*self.record.places.hosts.values(), *map(self._host_of, self._first["actors"].values()))
         task(*arguments)

@@ -52,7 +52,6 @@ def failure_of(error: Exception) -> StartFailure:
 
 
 def mismatch_in_words(text: str) -> str:
-    """Shorten Ray's message about different versions to one line."""
     found = [f"Ray {ray} on Python {python}" for ray, python in re.findall(r"Ray: (\S+)\s+Python: (\S+)", text)]
     head, own, *_ = found if len(found) > 1 else ("one version of Ray or Python", "another")
     return f"the head runs {head}, and this machine {own}: install the same versions on all machines"

@@ -154,7 +154,6 @@ def is_responding(known: RunFile) -> bool:
 
 
 def clean(known: RunFile) -> None:
-    """Remove the remains of a dead system: its processes, Ray's temporary directory and the run files."""
     if known.ray.session_id:
         end_head(known.ray, Path(known.data))
     elif known.ray.pids.get(files.PROGRAM):
@@ -163,7 +162,6 @@ def clean(known: RunFile) -> None:
 
 
 def sized_for_cluster(settings: Settings) -> Settings:
-    """For new data, return the settings with the default partition count for the joined Ray cluster."""
     if settings.partitions is not None or files.read_record(settings.data) is not None:
         return settings
     nodes = living_nodes()
@@ -481,8 +479,7 @@ def end_workers(known: RunFile) -> None:
 
 
 def end_actors(desired: Desired) -> None:
-    """Kill every actor of the system and wait for them to exit. Killing is safe: every acked message is on disk, and the next
-    start recovers as after a crash."""
+    """Kill every actor of the system and wait for them to exit. That is safe, because every acked message is on disk."""
     import ray
 
     from trilogue.cluster.on_ray.workers import actors_of

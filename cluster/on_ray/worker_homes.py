@@ -26,8 +26,7 @@ logger = logging.getLogger(__name__)
 
 
 class WorkerHome(NamedTuple):
-    """The workers' Ray namespace. `system` is set if they cannot find it through Ray, and `only_on` if only that machine can
-    reach it."""
+    """The workers' Ray namespace. `system` is set if Ray cannot find it, and `only_on` if only that machine can reach it."""
 
     namespace: str
     system: OwnSystem | None = None
@@ -35,10 +34,7 @@ class WorkerHome(NamedTuple):
 
 
 def join_system(known: LocatedSystem) -> bool:
-    """Join the Ray that the system runs on, unless this process is already connected to one. Return whether it is now.
-
-    Raises `LaunchError`.
-    """
+    """Join the system's Ray, unless this process is connected to one. Return whether it is now. Raises `LaunchError`."""
     if is_connected():
         return True
     record = files.read_record(Path(known.run.data)) if known.run is not None else None

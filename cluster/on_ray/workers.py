@@ -35,7 +35,6 @@ _PRECISION: Final = 1e-4  # Ray rounds amounts to this.
 
 
 def wanted_by(options: Mapping[str, Any]) -> dict[str, float]:
-    """Return the resources that an actor with these Ray options reserves."""
     wanted = {"CPU": options.get("num_cpus"), "GPU": options.get("num_gpus"), "memory": options.get("memory")}
     wanted |= options.get("resources") or {}
     if accelerator := options.get("accelerator_type"):
@@ -44,7 +43,6 @@ def wanted_by(options: Mapping[str, Any]) -> dict[str, float]:
 
 
 def count_fitting(wanted: Resources, nodes: Iterable[Resources]) -> int:
-    """Return how many actors that want these resources the nodes can hold."""
     return sum(
         min((math.floor((has.get(name, 0) + _PRECISION) / amount) for name, amount in wanted.items()), default=WORKERS_MAX)
         for has in nodes
@@ -177,7 +175,6 @@ class WorkerActor:
         return bool(ray.wait([self._handle.__ray_ready__.remote()], timeout=timeout_s)[0])
 
     def intended_node(self) -> RayNode | None:
-        """Return the node on which Ray tries to start the worker, if that is known."""
         return machines.node_of_unstarted(self._handle)
 
     def until_ready(self) -> None:
@@ -201,7 +198,6 @@ class WorkerActor:
         return WorkerOrigin(blueprint, found["slot"], found["node"])
 
     def stop(self) -> None:
-        """Ask the worker to finish its pending commits and then exit."""
         self._kill_at_s = time.monotonic() + (DEFAULT_LIMITS.worker_end_ms + DEFAULT_LIMITS.ray_answer_ms) / 1000
         if ray.is_initialized():
             self._handle.stop.remote()
@@ -251,7 +247,6 @@ def holding(namespace: str, group: str, started: list[WorkerActor]) -> Iterator[
 
 
 def stop_all(actors: list[WorkerActor]) -> None:
-    """Stop the workers after their pending commits, and wait for them."""
     for one in actors:
         one.stop()
     for one in actors:

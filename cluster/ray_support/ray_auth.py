@@ -52,7 +52,6 @@ def read_settings_again() -> None:
 
 
 def _settings_reader() -> Callable[[], None] | None:
-    """Return the function of `read_settings_again`, if Ray has the private calls for it."""
     loss = "its token must be set before the program imports it"
     initialize = private_name("ray._raylet", "Config.initialize", loss)
     loader = private_name("ray._raylet", "AuthenticationTokenLoader.instance", loss)

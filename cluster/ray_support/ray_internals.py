@@ -26,5 +26,4 @@ def private_name(module: str, name: str, loss: str) -> Any:
 
 @functools.cache
 def warn_of_missing(name: str, loss: str) -> None:
-    """Log, once, that Ray lacks the name."""
     logger.warning("this release of Ray has no %s, so %s: upgrade trilogue, or install an earlier Ray", name, loss)

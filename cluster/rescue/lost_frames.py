@@ -80,10 +80,7 @@ def _placeholders(partition: int, stores: list[ScannedStore]) -> list[bytes]:
 
 
 def _missing_records(frames: Iterable[tuple[int, bytes | None]], gaps: _Gaps) -> dict[int, list[list[Any]]]:
-    """Return placeholder records for each lost frame, by frame index.
-
-    A lost frame is None in `frames`. The records fill the gaps in the numbering of the later frames.
-    """
+    """Return, by frame index, placeholder records for the numbers that each lost frame (None in `frames`) has used."""
     missing: dict[int, list[list[Any]]] = {}
     latest = list[list[Any]]()
     for index, frame in frames:

@@ -74,7 +74,6 @@ class SurvivingLog(NamedTuple):
 
     @property
     def end(self) -> tuple[int, int]:
-        """The (epoch, index) of the store's last frame."""
         last = self.answer.tail[-1] if self.answer.tail else TailEntry(0, 0, 0)
         return last.epoch, last.frame_index
 
@@ -85,15 +84,11 @@ class SurvivingLog(NamedTuple):
 
     @property
     def committed(self) -> int:
-        """The index of the last frame that the store knows is committed.
-
-        All frames before the store's first frame count as committed.
-        """
+        """The index of the last frame that the store knows is committed, which includes all before its first frame."""
         return max(self.answer.committed_upto, self.answer.base - 1)
 
     @property
     def crcs(self) -> dict[int, int]:
-        """The CRCs of the last frames of the store's log, by frame index."""
         return {entry.frame_index: entry.crc for entry in self.answer.tail}
 
 
@@ -113,7 +108,6 @@ class Recovery(NamedTuple):
 
 
 def is_vacant(member: partition_record.Replica) -> bool:
-    """Return true if the replica is a placeholder rather than a real store."""
     return member.store.startswith(VACANT)
 
 
@@ -187,8 +181,6 @@ UNFINISHED_MS: Final = 2_500
 
 
 class RescueFacts(NamedTuple):
-    """The findings that the operator must confirm before anything is changed."""
-
     voter_set: VoterSet
     votes: tuple[str, ...]  # the voters that still have their metadata quorum state
     lost: tuple[str, ...]
@@ -261,17 +253,13 @@ async def rescue(
 
 
 def describe_possible_loss(facts: RescueFacts) -> str:
-    """Explain to the operator why acked messages may be lost."""
     truncated = [name for name in facts.uncertain if name not in facts.lost]
     text = f"an acked message may have had only {facts.least} copies, all of them on {', '.join([*facts.lost, *truncated])}"
     return text + (f" ({', '.join(truncated)} truncated a damaged log tail, whose contents are unknown)" if truncated else "")
 
 
 def _layout(status: SystemStatus) -> RescueSettings:
-    """Get the `RescueSettings` from the Supervisor.
-
-    Raises `Unavailable` if the Supervisor's settings are out of date, because they might omit a store.
-    """
+    """Get the `RescueSettings` from the Supervisor. Raises `Unavailable` if they are outdated, and so might omit a store."""
     supervisor = leading(status["actors"])
     if supervisor is None or not supervisor["is_current"]:
         raise Unavailable("only a Supervisor knows which stores there are, and no up-to-date one responds: try again shortly")
@@ -378,10 +366,7 @@ class Rescue:
         return found
 
     async def _accepted(self, number: int, key: str) -> bytes:
-        """Return the value of `key` with the highest Paxos ballot among the surviving voters.
-
-        Return b"" if no voter has accepted a value.
-        """
+        """Return the value of `key` with the highest Paxos ballot among the surviving voters, or b"" if there is none."""
         best = NO_BALLOT, b""
         for name in self._survivors:
             try:

@@ -77,7 +77,7 @@ async def request_supervisor(
 
 
 async def _takes_effect(system: LocatedSystem, is_done: Callable[[SystemStatus], bool]) -> bool:
-    """One status is not enough: a Supervisor may be moving, or may not have received the other one's record yet."""
+    """Poll until `is_done`, because a Supervisor may be moving, or may not have received the other one's record yet."""
 
     async def check() -> bool:
         if not is_done(await gather(system)):
@@ -91,7 +91,6 @@ async def _takes_effect(system: LocatedSystem, is_done: Callable[[SystemStatus],
 
 
 def copies_in_words(found: SystemStatus) -> str:
-    """Say so if the system has one copy or is growing from one, and return an empty string otherwise."""
     record = record_in(found)
     if record is not None and record.is_adding_copies:
         shares = [*_copied_frames(found, record.copies)]
@@ -151,7 +150,6 @@ def add_copies(system: LocatedSystem, settings: Settings, timeout_s: float, prog
 
 
 def division_in_words(found: SystemStatus) -> str:
-    """Describe the division that is under way, or return an empty string if there is none."""
     if (division := found.get("division")) is None:
         return ""
     growing = f"growing from {division['before']} to {division['partitions']} partitions"
@@ -163,7 +161,6 @@ def division_in_words(found: SystemStatus) -> str:
 
 
 def balance_in_words(found: SystemStatus) -> str:
-    """Describe what has yet to move until the system is even, or return an empty string if nothing has to."""
     if (balance := found.get("balance")) is None:
         return ""
     left = {"replica": balance["replicas_left"], "writer": balance["writers_left"]}

@@ -65,7 +65,6 @@ def own_nodes() -> dict[str, Path]:
 
 
 def node_data() -> Path | None:
-    """Return the data directory of this user's nodes, unless they have none or several."""
     directories = {*own_nodes().values()}
     return directories.pop() if len(directories) == 1 else None
 

@@ -57,17 +57,14 @@ class LocatedSystem(NamedTuple):
 
     @property
     def data(self) -> Path | None:
-        """The data directory, or None if only an address is known."""
         return Path(self.run.data) if self.run is not None else None
 
     def client(self, **options: Any) -> Client:
-        """Return an unopened client for the system."""
         token = Path(self.token_file) if self.token_file else self.token
         return Client(address=",".join(self.addresses), token=token, tls=self.tls, **options)
 
     def no_response_error(self, responses: Mapping[str, Any]) -> TrilogueError:
-        """Return the error to raise when no actor responded. It reports a wrong token, a silent or a stopped system, or a
-        failed connection."""
+        """Return the error for a system of which no actor has responded, with the likely cause."""
         why = _first_error(responses)
         if isinstance(why, NotAuthorized):
             return why
@@ -192,10 +189,7 @@ def _run_file_with(addresses: list[str], data: Path | None) -> RunFile | None:
 
 
 async def run_file_behind(system: LocatedSystem) -> RunFile | None:
-    """Return the system's run file, even if only an address is known.
-
-    Return None if the system's data is not on this machine.
-    """
+    """Return the system's run file, even if only an address is known, or None if its data is not on this machine."""
     if system.run is not None:
         return system.run
     where = await ask(await first_responding_address(system.addresses, system.trust), system.trust, wire.Where())
@@ -253,7 +247,6 @@ async def ask_all(
 
 
 def is_response(response: Any) -> bool:
-    """Return whether a value from `ask_all` is a response rather than an error."""
     return not isinstance(response, TrilogueError)
 
 

@@ -31,7 +31,6 @@ class Home(NamedTuple):
 
 
 def outside_stores(record: ClusterRecord, data: Path) -> list[str]:
-    """Return the locations of the stores that a copy of `data` would not include."""
     places = (record.server_of(name) or os.path.realpath(own_directory(record, name, data)) for name in store_names(record))
     inside = os.path.realpath(data)
     return [place for place in places if not Path(place).is_relative_to(inside)]

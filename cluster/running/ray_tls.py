@@ -44,8 +44,6 @@ SECRET_BYTES: Final = 31  # Any such number is below the order of the curve.
 
 
 class TlsRefusal(Enum):
-    """Why a head does not accept a machine's TLS."""
-
     OTHER_TOKEN = auto()
     NO_TLS = auto()
 
@@ -81,7 +79,6 @@ def _directory() -> Path:
 
 
 def tls_variables() -> dict[str, str]:
-    """Return the variables that make Ray use this machine's certificate."""
     return {SWITCH: "1", **{variable: str(_directory() / name) for variable, name in FILES.items()}}
 
 

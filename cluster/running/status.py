@@ -59,7 +59,6 @@ def _protection_text(hosts: Mapping[str, str], copies: int) -> str:
 
 
 def one_copy_in_words(data: str | None) -> tuple[str, str]:
-    """Return a warning about data that has one copy, and the advice that goes with it."""
     command = terminal.shell_command_line("up", *(("--data", data) if data else ()), "--copies", str(COPIES_DEFAULT))
     return "there is only one copy of each message, so a lost disk loses messages", f"`{command}` adds copies"
 
@@ -74,7 +73,6 @@ def describe_retention(seconds: int, size: int) -> str:
 
 
 def describe_policy(policy: RetentionPolicy) -> list[str]:
-    """Describe the retention settings: one line for each rule, and one for the sessions that no rule matches."""
     others = describe_retention(policy.keep_s, policy.keep_bytes)
     lines = [f"{rule.pattern}: {_describe_rule(rule)}" for rule in policy.rules]
     if policy.rules and policy.rules[-1].pattern == "*":
@@ -134,7 +132,6 @@ class StatusPoller:
         self._first = system.addresses
 
     async def status(self) -> SystemStatus:
-        """Return the current status, like `gather`."""
         try:
             status = await gather(self.system)
         except Unavailable:
@@ -149,7 +146,6 @@ class StatusPoller:
 
 
 def leading(actors: Mapping[str, status_types.AnyActorStatus]) -> status_types.SupervisorStatus | None:
-    """Return the leading Supervisor's status from `actors`, else any Supervisor's, else None."""
     responding = (actors[name] for name in SUPERVISORS if name in actors)
     supervisors = [one for one in responding if one["role"] == "supervisor"]
     return next((one for one in supervisors if one["leads"]), supervisors[0] if supervisors else None)
@@ -164,19 +160,16 @@ def session_actors_in(actors: Mapping[str, status_types.AnyActorStatus]) -> dict
 
 
 def writer_of(partition: PartitionSummary, actors: Mapping[str, status_types.AnyActorStatus]) -> SessionActorStatus | None:
-    """Return the status of the partition's writer, or None if it did not respond."""
     writer = actors.get(partition["actor"] or "")
     return writer if writer is not None and writer["role"] == "session" else None
 
 
 def record_in(status: SystemStatus) -> ClusterRecord | None:
-    """Return the leading Supervisor's record of the system, or None if no Supervisor reports a valid one."""
     supervisor = leading(status["actors"])
     return record_of(supervisor["record"]) if supervisor is not None else None
 
 
 def healthy(status: SystemStatus) -> bool:
-    """Return true if every partition and store is open, and every actor and Ray's head respond."""
     ray = status["ray"]
     is_headless = ray is not None and ray["answers"] is False
     states = [one["state"] for one in status["partitions"]] + [one["state"] for one in status["stores"]]
@@ -216,13 +209,9 @@ def former_actors(status: SystemStatus) -> list[str]:
 def is_change_complete(
     status: SystemStatus, new_stores: Collection[str], copies: int = 0, spares: Sequence[int] = (0, 0)
 ) -> bool:
-    """Return true if a change of the settings is complete.
+    """Return whether a change of the settings is complete. Old stores may be missing, because it may be meant to replace them.
 
-    The new stores must be open, and every partition must be open with `copies` replicas. If `copies` is 0, any number of
-    replicas is enough. Old stores may be missing, because the change may be meant to replace them.
-
-    `spares` holds the numbers of spare SessionActors before and after the change. Added SessionActors must respond, and removed
-    ones must not.
+    With `copies` 0, any number of replicas is enough. `spares` has the numbers of spare SessionActors before and after.
     """
     before, after = ({*map(session_name, range(len(status["partitions"]) + count))} for count in spares)
     if any((name in status["actors"]) != (name in after) for name in before ^ after):
@@ -321,8 +310,7 @@ def _retention(known: status_types.SupervisorStatus | SessionActorStatus | None)
 def _partition(
     log: int, writer: SessionActorStatus | None, view: status_types.AssignmentStatus | None, route: dict[str, Any]
 ) -> PartitionSummary:
-    """Build a partition's status from its writer's status and the Supervisor's view. If the writer did not respond, its epoch
-    and address come from the routing table `route`."""
+    """Build a partition's status from its writer's and the Supervisor's `view`. For a silent writer, `route` stands in."""
     partition = partition_number(log)
     since = view["since"] if view is not None else None
     failovers = view["failovers"] if view is not None else None
@@ -406,7 +394,6 @@ def _index(store: StoreStatus) -> status_types.IndexSummary:
 
 
 def _protection(stores: Mapping[str, StoreStatus], partitions: Sequence[PartitionSummary]) -> str:
-    """Describe which failures the data survives, based on the partition whose copies are on the fewest machines."""
     at = {name: one["address"].rpartition(":")[0] for name, one in stores.items()}
     served = [[name for name in one["stores"] if name in at] for one in partitions]
     if not all(served) or not served:
@@ -419,10 +406,7 @@ def _protection(stores: Mapping[str, StoreStatus], partitions: Sequence[Partitio
 
 
 def register_of(stores: Mapping[str, StoreStatus]) -> status_types.VoterSetStatus:
-    """Summarize the metadata quorum from the responding stores: the newest voter set, and which of its voters can vote.
-
-    `may_lose` is how many voters can be lost at once.
-    """
+    """Summarize the metadata quorum: the newest voter set, which voters can vote, and how many can be lost at once."""
     states = {name: state for name, one in stores.items() if isinstance(state := one["register"], dict)}
     number = max((one["charter"] for one in states.values()), default=0)
     voters = next((sorted(one["acceptors"]) for one in states.values() if one["charter"] == number), [])
@@ -459,5 +443,4 @@ def _of_acks(partitions: Sequence[PartitionSummary], of_register: Margin, min_co
 
 
 def backfilling_replicas(writer: SessionActorStatus) -> list[str]:
-    """Return the partition's replicas that still lack older frames."""
     return [name for name in writer["members"] if any(name not in stores for _, stores in writer["ranges"])]

@@ -216,7 +216,6 @@ def _comes_from_work(error: asyncio.CancelledError) -> bool:
 
 
 def _imported_ray() -> Any:
-    """Like `_hooked_ray`, but return None if the program has not imported Ray."""
     return _hooked_ray() if sys.modules.get("ray") else None
 
 
@@ -269,7 +268,6 @@ def _reference_of(result: Any) -> Any:
 
 
 def _is_own_code(frame: FrameType | None, kind: str) -> bool:
-    """Return whether the submission that this frame passes on comes from the step's own code."""
     if (module := _submitter(frame)).startswith(_INNER_MODULES):
         _warn_of_unowned(f"they are submitted through {module}", kind)
     return not module.startswith(_OTHER_OWNERS)

@@ -372,7 +372,6 @@ class LogCopier:
 
     @property
     def late_stores(self) -> list[str]:
-        """The stores that still had erased bodies when they were read."""
         return sorted({source.store for source in self._sources.values() if source.may_have_erased})
 
     async def compare(self) -> None:

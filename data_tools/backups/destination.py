@@ -187,7 +187,6 @@ class Destination:
         return free_bytes - self._unwritten_bytes - SMALL_FILES_BYTES - 2 * self.files.get(self.previous_path, 0)
 
     def has(self, piece: Piece) -> bool:
-        """Return whether the file of a previous piece is still there."""
         return self.files.get(piece.path) == piece.size
 
     def add_piece(self, log: int, content: bytes, end: ChainEnd, replaced: Piece | None = None) -> Piece:
@@ -271,7 +270,6 @@ class Destination:
 
 
 def _is_temporary(path: str) -> bool:
-    """Return whether this is one of a backup's files while it is being written."""
     found = _TEMPORARY.fullmatch(path)
     final = found[1] + (found[2] or found[3]) if found else ""
     return final in _OWN or bool(run_of(final))

@@ -115,7 +115,6 @@ class BackupManifest(NamedTuple):
 
     @property
     def made_ms(self) -> int:
-        """The Unix time of the snapshot."""
         return self.record.backed_up_ms
 
     @property
@@ -258,7 +257,6 @@ def bad_copies(place: BackupPlace, manifest: BackupManifest) -> Iterator[tuple[s
 
 
 def bad_pieces(manifest: BackupManifest, files: dict[str, int]) -> Iterator[tuple[str, str]]:
-    """Yield (path, problem) for each piece that is missing or has the wrong size."""
     for piece in manifest.pieces:
         if problem := _size_problem(piece, files.get(piece.path)):
             yield piece.path, problem

@@ -45,7 +45,6 @@ _OPERATOR: Final = sender_of(forgetter_id(0))
 
 
 def group_of(name: str) -> str:
-    """Return the group in the name of a session's commits, results or logs."""
     return name.split("/", 3)[2].partition(":")[0]
 
 

@@ -77,7 +77,7 @@ class LaterSnapshots:
         return [snapshot for _, snapshot in sorted(found, key=lambda one: -one[0])]
 
     def forgotten(self, own: BackupPlace, snapshots: Sequence[LaterRemovals]) -> dict[str, Forgetting]:
-        """Return the sessions that were forgotten after the restored snapshot. The result of `read` says which ever were."""
+        """Return the sessions that were forgotten after the restored snapshot. `snapshots` is the result of `read`."""
         restored = LaterRemovals("the restored snapshot")
         if not forgotten_since(restored, snapshots):
             return {}
@@ -261,7 +261,6 @@ def _without_revived(forgotten: dict[str, Forgetting], revive: Sequence[str]) ->
 
 
 def repetition_lines(report: dict[str, Any]) -> list[str]:
-    """Describe what the restore with this report has repeated, and what it cannot know."""
     again = "erase, revoke, delete and forget that again"
     source = report["token_from"]
     rotated = [f"the token was rotated since that backup, so it is taken from {source}"] if source else []
@@ -342,9 +341,7 @@ def _chosen_snapshot(
 
 
 def _check_past(at: datetime | None, newest: BackupManifest) -> None:
-    """A wrong time zone must not select the snapshot after a mistake. A snapshot's own time is valid, even if its clock was
-    ahead.
-    """
+    """Refuse a future time, which a wrong time zone may cause. A snapshot's own time is valid even if its clock was ahead."""
     if at is not None and at > datetime.now(UTC) and int(at.timestamp()) > newest.made_ms // 1000:
         raise errors.UsageError(
             f"--at {at.isoformat()} is in the future: check its time zone, or leave it out for the newest snapshot"

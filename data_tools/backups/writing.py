@@ -56,7 +56,6 @@ class Succession(NamedTuple):
 
 
 def home_of(cut: Cut) -> str:
-    """Return the home of the system, as far as this command can tell."""
     return f"{socket.gethostname()}:{cut.status.get('data', '')}"
 
 

@@ -183,7 +183,6 @@ class _Comparison:
         return self._tables.stores_of(self._checks.layout.logs[self._partition])
 
     def _own[Rows: (pa.Table, pa.RecordBatch)](self, file: DataFile, rows: Rows) -> Rows:
-        """Return those of a file's rows or seq ranges that belong to the current partition."""
         return manifests.rows_in(rows, self._partition, self._manifest.partitions) if file.partitions else rows
 
     def _report_unreadable(self, kind: str, path: str, text: str) -> None:
@@ -192,14 +191,12 @@ class _Comparison:
             self.findings.add(kind, path, text)
 
     async def _deleted(self, file: DataFile, ranges: pa.Table) -> None:
-        """Report the file's messages that were deleted with their session."""
         deleted = manifests.deleted_among(ranges, await self._checks.deleted(self._partition, ranges))
         if deleted:
             text = f"it has deleted messages of {counted(len(deleted), 'session')}, such as {min(deleted)!r}"
             self.findings.add("deleted", file.path, f"{text}: export again")
 
     async def _coverage(self, stores: PartitionStores, partition: int, ranges: list[pa.Table]) -> None:
-        """Find messages that are in several files, and stored messages that are in no file."""
         covered = manifests.coverage(ranges)
         ours = next(covered, None)
         newer = 0
@@ -272,10 +269,7 @@ class _Comparison:
     async def _rows(
         self, file: DataFile, ranges: pa.Table, batches: Iterator[pa.RecordBatch], bounds: dict[str, Bounds], stored: Parts
     ) -> None:
-        """Compare a file's rows with the stores.
-
-        If they differ, fetch the sessions' seq ranges (`bounds`) again, because a concurrent trim may be the cause.
-        """
+        """Compare a file's rows with the stores. After a difference, fetch `bounds` again, because a trim may be the cause."""
         ours = SCHEMA.empty_table()
         while True:
             batch = await asyncio.to_thread(next, batches, None)
@@ -348,7 +342,6 @@ def _schema_problem(schema: pa.Schema) -> str:
 
 
 def _text_problem(batch: pa.RecordBatch) -> str:
-    """Describe the first row whose `text` is not its body, or return "" if there is none."""
     if "text" not in batch.schema.names:
         return ""
     rows = pa.table({"session": batch["session"], "body": batch["body"].cast(pa.binary())})

@@ -234,10 +234,7 @@ async def _ranges_of(client: Client, sessions: list[str]) -> list[SessionBounds]
 
 
 def assign(parts: Sequence[AnyPart], hosts: Mapping[int, list[str]], nodes: Mapping[str, str]) -> dict[str, list[AnyPart]]:
-    """Return the read tasks' inputs, grouped by the host on which each task should run.
-
-    Each task goes to the least loaded Ray host that stores the task's partition. If there is none, it goes to "" (any host).
-    """
+    """Group the read tasks' inputs by the least loaded Ray host that stores their partition, or else under "" (any host)."""
     load: Counter[str] = Counter()
     assigned: dict[str, list[AnyPart]] = {}
     for part in parts:

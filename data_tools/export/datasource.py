@@ -27,8 +27,6 @@ CPUS_EACH: Final = 0.5
 
 
 class SessionsDatasource(Datasource):
-    """A Ray Data source with one read task per partition."""
-
     has_dataset = False
 
     def __init__(self, parts: list[AnyPart], columns: list[str], refusal: str = "") -> None:
@@ -60,10 +58,7 @@ class SessionsDatasource(Datasource):
 
 
 def dataset(assigned: list[tuple[str, list[AnyPart]]], columns: list[str]) -> ray.data.Dataset:
-    """Build a Ray dataset from read tasks.
-
-    `assigned` holds pairs of (preferred node id, the inputs of that node's tasks). The id "" means any node.
-    """
+    """Build a Ray dataset. `assigned` has pairs of a preferred node's id ("" for any) and the inputs of its read tasks."""
     datasets: list[ray.data.Dataset] = []
     for node, parts in assigned or [("", [])]:
         source = SessionsDatasource(parts, columns)
@@ -95,7 +90,6 @@ def refuse_ray_client(action: str) -> None:
 
 
 def _on(node: str) -> dict[str, Any]:
-    """Return the arguments that make Ray prefer `node` for the tasks."""
     if not node:
         return {}
     if "label_selector" in signature(ray.data.read_datasource).parameters:

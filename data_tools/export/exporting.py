@@ -245,8 +245,6 @@ class _Superseded(TrilogueError):
 
 
 class _ExportRun:
-    """One execution of `trilogue export`: the owner of the manifest, with counters for what it has written."""
-
     manifest: ExportManifest  # Set when the export begins.
 
     def __init__(self, target: ExportTarget, progress: Progress, limits: Limits) -> None:
@@ -315,19 +313,16 @@ class _ExportRun:
             await asyncio.to_thread(self.target.remove, path)
 
     def check_ownership(self) -> None:
-        """Raise if another export has taken over the manifest."""
         found = read_manifest(self.target)
         if found is None or (found.run_id, len(found.files)) != (self.manifest.run_id, len(self.manifest.files)):
             raise _Superseded(self.target)
 
     def write_manifest(self, manifest: ExportManifest) -> None:
-        """Replace the manifest, unless another export has taken it over."""
         self.check_ownership()
         self.manifest = manifest
         self.target.write(manifests.MANIFEST, manifest.as_json())
 
     def list_files(self, manifest: ExportManifest, *paths: str) -> None:
-        """Write a manifest that lists the new files at `paths`, unless another export has taken over."""
         before = self.manifest
         try:
             self.write_manifest(manifest)

@@ -36,8 +36,7 @@ def read_manifest(target: ExportTarget) -> ExportManifest | None:
 
 
 def read_ranges(target: ExportTarget, file: DataFile) -> pa.Table:
-    """Read the seq ranges that a data file covers. Raises `FileNotFoundError`, or `pyarrow.ArrowInvalid` if they are
-    damaged."""
+    """Read the seq ranges that a data file covers. Raises `FileNotFoundError`, or `pyarrow.ArrowInvalid` for damage."""
     data = _ranges_bytes(target, file)
     if data is None:
         raise FileNotFoundError(f"{file.ranges}, which lists its seq ranges, is gone")
@@ -54,7 +53,6 @@ def read_ranges(target: ExportTarget, file: DataFile) -> pa.Table:
 
 
 def write_ranges(target: ExportTarget, path: str, ranges: pa.Table) -> None:
-    """Write the sidecar file with a data file's seq ranges."""
     buffer = pa.BufferOutputStream()
     with pa.ipc.new_file(buffer, ranges.schema, options=pa.ipc.IpcWriteOptions(compression="zstd")) as file:
         file.write_table(ranges, max_chunksize=64 * 1024)

@@ -240,7 +240,6 @@ class ExportManifest:
         return max(file.upto, self.shared_upto.get(partition, 0)) if file.partitions else file.upto
 
     def with_changed(self, file: DataFile) -> ExportManifest:
-        """Return the manifest with `file` in place of the entry that has the same path."""
         return replace(self, files=tuple(file if one.path == file.path else one for one in self.files))
 
     def mark_of(self, partition: int) -> Mark:
@@ -272,7 +271,6 @@ class ExportManifest:
         return {name for file in self.files for name in (file.path, file.ranges)} | notes
 
     def new_note(self, kind: Literal["grants", "sessions", "states"], number: int) -> str:
-        """Return the path of a file without rows, for the export in progress."""
         return f"partition=00000/_{kind}-{self.run:06d}-{self.run_id}-{number:05d}.parquet"
 
     def of_partition(self, partition: int) -> list[DataFile]:
@@ -283,7 +281,6 @@ class ExportManifest:
         return file.partition == Layout(self.partitions).ancestor(partition, file.partitions or self.partitions)
 
     def paths(self, partition: int, number: int) -> tuple[str, str]:
-        """Return the paths of data file `number` and of its sidecar file, for the export in progress."""
         name = f"part-{self.run:06d}-{self.run_id}-{number:05d}.parquet"
         return f"partition={partition:05d}/{name}", f"partition={partition:05d}/_{name}"
 
@@ -337,8 +334,6 @@ class Ranges:
 
 
 class Exported:
-    """The exported seqs of each session."""
-
     def __init__(self, ranges: Iterable[pa.Table]) -> None:
         self._covered = coverage(ranges)
         self._next = next(self._covered, None)
@@ -380,7 +375,6 @@ def coverage(ranges: Iterable[pa.Table]) -> Iterator[Coverage]:
 
 
 def ranges_table(ranges: Sequence[tuple[str, int, int]]) -> pa.Table:
-    """Return (session, first_seq, last_seq) tuples as a table with the `RANGES` schema."""
     return pa.table([[*column] for column in zip(*ranges, strict=True)] or [[], [], []], schema=RANGES)
 
 
@@ -426,6 +420,5 @@ def read_positions_among(ranges: pa.Table) -> pa.Table:
 
 
 def rows_of(table: pa.Table) -> Iterator[Any]:
-    """Yield the table's rows as tuples, such as (session, first_seq, last_seq) for ranges."""
     for batch in table.to_batches(max_chunksize=8_192):
         yield from zip(*(column.to_pylist() for column in batch.columns), strict=True)

@@ -195,7 +195,6 @@ async def _span(client: Client, part: SpanPart, is_retry: bool) -> AsyncIterator
 
 
 def source_of(client: Client, log: int, host: str | None = None) -> PatternSource:
-    """Return a reader of all sessions of the log, in its order."""
     parts = parts_of(client)
     return PatternSource(parts.links, parts.bulk, log, [["*"]], parts.links.limits.history_bytes_max, host)
 

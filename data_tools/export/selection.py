@@ -76,8 +76,6 @@ BATCH_SESSIONS: Final = 8192
 
 
 class ExportSelection(NamedTuple):
-    """What to export: the listed sessions or patterns, one partition, or everything."""
-
     sessions: list[str]
     partition: int | None
 

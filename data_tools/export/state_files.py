@@ -82,7 +82,6 @@ class StreamWriter:
                 self._write()
 
     def close(self) -> tuple[str, ...]:
-        """Write the rest, and return the paths of all files."""
         if self._waiting:
             self._write()
         return (*self._paths,)

@@ -250,7 +250,6 @@ class _ReadState(NamedTuple):
 
 
 def pages_of[T](items: Sequence[T]) -> Iterator[Sequence[T]]:
-    """Cut states, or their names, into the portions that are read or written together."""
     return (items[at : at + PAGE_STATES] for at in range(0, len(items), PAGE_STATES))
 
 
@@ -283,7 +282,6 @@ class StateExport:
         """By session: why its state will not continue automatically."""
 
     async def read(self) -> None:
-        """Write the records."""
         for access in self._partitions:
             groups = [group for group, exists in (await retry_until(self._deadline(), access.groups)).items() if exists]
             if not groups:

@@ -79,7 +79,6 @@ async def members_in(parts: ClientParts, layout: Layout) -> dict[str, int]:
 
 
 async def grants_of(parts: ClientParts, member: str, covers: Callable[[str], bool]) -> GrantsOfMember:
-    """Read the member's current grants to the sessions that `covers` accepts."""
     table, _ = await parts.grants.read(grants_session(member), GrantTable())
     levels = {session: level for session, level in sorted(table.levels.items()) if covers(session)}
     return GrantsOfMember(member, table.upto, levels, len(table.levels) - len(levels))
@@ -231,7 +230,7 @@ CLOCK_SPREAD_US_MAX: Final = 1_000_000
 
 
 class Surveyed(NamedTuple):
-    """`members` is None if the files that `survey` names are still right. Otherwise it names none yet."""
+    """A survey. `members` are the grants whose files have yet to be written, or None if the earlier files are still right."""
 
     survey: Survey
     members: list[GrantsOfMember] | None

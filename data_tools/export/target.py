@@ -112,7 +112,6 @@ class ExportTarget(FileTree):
             raise pa.ArrowInvalid(f"{path} is damaged: {error}") from None
 
     def write(self, path: str, data: bytes) -> None:
-        """Create or replace a note."""
         with self.writing(path) as stream, pq.ParquetWriter(stream, FILE_SCHEMA) as note:
             note.add_key_value_metadata({NOTE: b64encode(data)})
 
@@ -142,6 +141,5 @@ class ExportTarget(FileTree):
         return {name for name, is_folder in root + inside if not is_folder and (is_ours(name) or is_read(name))}
 
     def remove(self, path: str) -> None:
-        """Remove the file, but only if its name shows that an export wrote it."""
         if is_ours(path):
             self.delete(path)

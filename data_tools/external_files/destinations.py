@@ -27,7 +27,6 @@ _ESCAPE: Final = re.compile(r"\\([0-7]{3})")
 
 
 def resembles_url(text: str) -> bool:
-    """Return whether a text is a URL, or a mistyped one of a well-known scheme."""
     return bool(_URL.match(text) or _KNOWN_SCHEME.match(text))
 
 

@@ -241,7 +241,6 @@ class FileTree:
         system_calls.sync_path(self._at(folder))
 
     def put(self, path: str, content: bytes) -> None:
-        """Create or replace a file."""
         if self.system.type_name in _ATOMIC_WRITES:  # There, a rename would copy the file.
             self.request(lambda: self._upload(io.BytesIO(content), path))
         else:
@@ -298,7 +297,6 @@ class FileTree:
         return [(name, info.type == fs.FileType.Directory) for name, info in self.entries(folder, recursive=recursive).items()]
 
     def entries(self, folder: str, *, recursive: bool = False) -> dict[str, Any]:
-        """Return Arrow's `FileInfo` for each entry of a folder, by its path."""
         selector = fs.FileSelector(self._at(folder) if folder else self.root, allow_not_found=True, recursive=recursive)
         found = self.request(lambda: self.system.get_file_info(selector))
         return {info.path.removeprefix(self.root).lstrip("/"): info for info in found}

@@ -49,7 +49,7 @@ class MemberRights(Rights):
 
 
 def is_call(message: Message) -> bool:
-    """Return whether a message is a call to an actor. No post or edit of a member is, so none can hide a room from others."""
+    """Return whether a message calls an actor. A member's post or edit never counts, or it could hide a room from others."""
     return "/" in message.session and not (message.edit or has_epochs(message.sender_id)) and is_call_body(message.body)
 
 
@@ -133,7 +133,7 @@ class Access:
         return not session.startswith(HIDDEN) and (is_inside or self.may_grant(session))
 
     def may_see_joined(self, session: str) -> bool:
-        """Those whose grant was revoked still have a position. So a token that needs a grant itself sees only the granted."""
+        """Those who have only joined include revoked members, so a grant is not enough to see them."""
         return self.token_may("read", session)
 
     def may_grant(self, session: str) -> bool:

@@ -211,7 +211,6 @@ class Capacity:
         self._queue: deque[tuple[int, int, asyncio.Future[None]]] = deque()
 
     def try_acquire(self, amount: int, maximum: int) -> bool:
-        """Acquire `amount` if that is possible without waiting, and return whether it was acquired."""
         is_free = not amount or (not self._queue and self._fits(amount, maximum))
         if is_free:
             self._used += amount
@@ -259,8 +258,6 @@ class Account:
 
 
 class AdmittedRequest(NamedTuple):
-    """An authenticated and admitted request, as passed to a route."""
-
     request: Request
     rights: MemberRights
     account: Account
@@ -278,7 +275,6 @@ class Ticket:
         self.held: dict[Capacity, int] = {}
 
     def reduce(self, capacity: Capacity, amount: int = 0) -> None:
-        """Reduce this request's share of the semaphore `capacity` to `amount`, and release the rest."""
         if (spare := self.held.get(capacity, 0) - amount) > 0:
             self.held[capacity] = amount
             capacity.release(spare)
@@ -354,7 +350,6 @@ class Admission:
             account.queued -= 1
 
     def received(self, ticket: Ticket, rights: Rights, body_bytes: int) -> None:
-        """Count a received body against the member's rate limit, and release the unused part of its memory reservation."""
         ticket.account.budget.spend(rights, self._loop.time(), size_bytes=body_bytes)
         ticket.reduce(self._bodies, body_bytes)
         ticket.reduce(ticket.account.bodies, body_bytes)
@@ -376,6 +371,5 @@ class Admission:
                 wait.reschedule(self._loop.time())
 
     def drop_idle_accounts(self) -> None:
-        """Drop a member's account once the member has no open requests and its rate limits have fully recovered."""
         now_s = self._loop.time()
         self._accounts = {name: one for name, one in self._accounts.items() if one.open or one.budget.owed_s(now_s)}

@@ -87,8 +87,6 @@ class _Watch:
 
 
 class GrantCache:
-    """The grants of the members that use one gateway."""
-
     def __init__(self, parts: ClientParts, tasks: Tasks, answer_s: float) -> None:
         self._parts = parts
         self._links = parts.links

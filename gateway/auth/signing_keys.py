@@ -49,12 +49,10 @@ class Key(NamedTuple):
 
     @property
     def is_secret(self) -> bool:
-        """Whether the key is a shared secret, and not an issuer's public key."""
         return isinstance(self.value, bytes)
 
     @property
     def jwk(self) -> jwt.PyJWK:
-        """The key as PyJWT takes it."""
         return jwt.PyJWK(jwt.get_algorithm_by_name(self.algorithm).to_jwk(self.value, as_dict=True), self.algorithm)
 
 

@@ -91,8 +91,6 @@ class Target(NamedTuple):
 
 
 class ActorRoutes:
-    """Serves `/v1/actor/`, `/v1/result/` and `/v1/openapi.json` through an open client."""
-
     def __init__(self, client: Client, tasks: Tasks, work: HeavyWork, limits: Limits, serves_owner: bool) -> None:
         self._client = client
         self._tasks = tasks

@@ -43,8 +43,6 @@ class CallAddress(NamedTuple):
 
 
 class CallRoutes:
-    """Serves the paths below `/v1/result/CLASS/ID/SEQ`."""
-
     def __init__(self, parts: ClientParts, actors: ActorRoutes, work: HeavyWork) -> None:
         self._parts = parts
         self._actors = actors

@@ -127,7 +127,6 @@ class _Adapter:
         return reference
 
     def _expressible(self, original: Schema) -> Schema:
-        """Return a copy whose own keywords a generator can express."""
         schema = {**original}
         if schema.get("format") == "binary":  # These bytes are text in JSON, and no file.
             _hiding(schema, "format")

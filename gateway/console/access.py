@@ -146,11 +146,9 @@ class Viewer:
         return ActorRights(self.has_internals(group, session), is_operator(rights, session), may_resume(rights, session))
 
     def problems(self, problems: Iterable[HealthProblem]) -> list[HealthProblem]:
-        """Return the problems in the general words of their kinds, unless the member may read everything."""
         return [*(problems if self.reads_everything else dict.fromkeys(one.in_general() for one in problems))]
 
     def findings(self, findings: Iterable[Finding]) -> list[Finding]:
-        """Like `problems`, for the checks of the set-up."""
         return [*(findings if self.reads_everything else map(_in_general, findings))]
 
     def app(self, status: GroupStatus) -> dict[str, Any]:

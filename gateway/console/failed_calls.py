@@ -89,7 +89,6 @@ def _name_of(one: OpenFailedCall) -> dict[str, Any]:
 
 
 def batch_of(request: Request) -> tuple[list[UnfinishedCall], Included, Choice | None]:
-    """Parse a request to resume calls."""
     match json_body(request, BATCH_BYTES_MAX):
         case {"calls": list(calls), **more} if 0 < len(calls) <= BATCH_CALLS_MAX:
             included = Included(closed=more.get("include_closed") is True, refusals=True)
@@ -118,6 +117,5 @@ def _call_named(name: object) -> UnfinishedCall:
 
 
 def resumed_report(results: Sequence[Result]) -> dict[str, Any]:
-    """Return the new seq of each call, or why it has none."""
     shown = ("the call was closed meanwhile" if isinstance(one, LeftOut) else one for one in results)
     return {"results": [{"seq": one} if isinstance(one, int) else {"problem": str(one)} for one in shown]}

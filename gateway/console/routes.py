@@ -56,8 +56,6 @@ class _Route(NamedTuple):
 
 
 class ConsoleRoutes:
-    """Serves the console's data through an open client."""
-
     def __init__(self, client: Client, tasks: Tasks, work: HeavyWork, actors: ActorRoutes) -> None:
         self._client = client
         self._parts = parts_of(client)
@@ -222,7 +220,6 @@ class ConsoleRoutes:
             return problem(409, str(error))
 
     async def _actor_of(self, call: AdmittedRequest, query: Query) -> tuple[str, str]:
-        """Return the group and the session of the actor that the query names, if the member may read it."""
         class_name = query.get("class", "")
         session = session_of(class_name, query.get("id", ""))
         await call.access.require("read", [session])

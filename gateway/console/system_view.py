@@ -91,8 +91,6 @@ class _Snapshot[T]:
 
 
 class SystemView:
-    """Serves the system's health through a gateway's client."""
-
     def __init__(self, client: Client, tasks: Tasks) -> None:
         self._client = client
         self._routes = parts_of(client).links.routes
@@ -192,7 +190,7 @@ def _parts(status: SystemStatus) -> dict[str, Any]:
 
 
 def _word_of(state: str, otherwise: str) -> str:
-    """A state may be a whole sentence, which is also among the problems."""
+    """Return a state's first word. The rest may be a whole sentence, which the list of problems already shows."""
     word = state.partition(":")[0]
     return word if word.isalpha() else otherwise
 

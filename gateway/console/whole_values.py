@@ -30,7 +30,6 @@ def gone() -> BadRequest:
 
 
 def link_values(part: object, route: str, query: Mapping[str, object]) -> None:
-    """Give each shortened value in this part of the response an `href`, which fetches it whole."""
     given = {name: value for name, value in query.items() if value is not None}
     for value, stored in _incomplete(part):
         value["href"] = f"{route}?{urlencode({**given, WHOLE: _digest_of(stored)})}"

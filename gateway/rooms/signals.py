@@ -43,8 +43,6 @@ class SignalRates:
 
 
 class SignalRoute:
-    """Sends the signals of one gateway's members."""
-
     def __init__(self, links: Links, checker: Checker | None) -> None:
         self._checker = checker
         self._links = links

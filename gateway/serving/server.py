@@ -113,8 +113,6 @@ def _new_protocol(tracker: HttpConnectionTracker, certificate: Certificate | Non
 
 
 class HttpConnectionTracker:
-    """Tracks a server's connections, to enforce the connection limit and the request deadlines."""
-
     def __init__(self, limits: Limits, connections_max: int) -> None:
         self.limits, self.connections_max = limits, connections_max
         self.idle: dict[HttpConnection, None] = {}  # connections without a request in progress, oldest first
@@ -122,7 +120,6 @@ class HttpConnectionTracker:
         self.lingering: dict[HttpConnection, float] = {}  # when each must close, oldest first
 
     def limit_lingering(self, most: int) -> None:
-        """Close the oldest lingering connections, until at most `most` remain."""
         while len(self.lingering) > max(most, 0):
             next(iter(self.lingering)).close()
 
@@ -139,8 +136,6 @@ class HttpConnectionTracker:
 
 
 class HttpConnection(HttpToolsProtocol):
-    """uvicorn's HTTP connection, extended with this module's rules."""
-
     def __init__(self, tracker: HttpConnectionTracker, **arguments: Any) -> None:
         super().__init__(**arguments)
         self._tracker = tracker
@@ -184,7 +179,6 @@ class HttpConnection(HttpToolsProtocol):
             self.transport.close()
 
     def _linger(self) -> None:
-        """Stop sending, but keep reading for a while, so that the client gets the response."""
         if self.transport.is_closing() or self in self._tracker.lingering:
             return
         self.forget()

@@ -12,8 +12,6 @@ from trilogue.gateway.sessions.checks import Check
 
 
 class GatewayOptions(NamedTuple):
-    """A gateway's options: listen address, key files, allowed origins, token policy and certificate files."""
-
     host: str
     port: int
     keys: list[str]

@@ -153,8 +153,6 @@ class PatternResponse:
                 await self._subscribe(cursor)
 
     async def _send_until_change(self, reader: LiveReader, send: Callable[[bytes], Awaitable[None]], cursor: str) -> str:
-        """Send events until `reader` ends or the grants change. Return the last cursor that was sent."""
-
         def is_stopped() -> bool:
             return reader.is_over or self._has_new_grants
 

@@ -20,8 +20,6 @@ GRANTS_PER_SEARCH: Final = 200
 
 
 class ListingQuery(NamedTuple):
-    """The parsed query of a listing, restricted to what the member may read."""
-
     wanted: NameFilter
     after: str
     limit: int

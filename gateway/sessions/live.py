@@ -65,8 +65,6 @@ class LiveReader:
 
 
 class FollowedSession:
-    """The cached `state` and most recent messages of a session that the gateway subscribes to for its live readers."""
-
     def __init__(self, state: MutationResult, bytes_max: int) -> None:
         self.state, self.readers = state, set[LiveReader]()
         self.was_used = True
@@ -100,7 +98,6 @@ class FollowedSession:
         self._events = {}
 
     def has_news(self, page: StreamPage) -> bool:
-        """Return whether the session has a message or revision newer than `page`."""
         return self.state.head > page.upto or self.state.properties.revision > page.state.properties.revision
 
     def after(self, seq: int, limit: int) -> list[Message]:
@@ -146,8 +143,6 @@ def _key_of(page: StreamPage) -> tuple[int, int, int]:
 
 
 class Live:
-    """The sessions that one gateway subscribes to for its live readers (long polls and event streams)."""
-
     def __init__(self, client: Client, mutations: MutationSender, tasks: Tasks, limits: Limits) -> None:
         self._client = client
         self._mutations = mutations
@@ -197,7 +192,6 @@ class Live:
                 reader.end()
 
     async def wake_and_expire(self) -> None:
-        """Wake each reader so that it can send a keep-alive, then drop unused subscriptions and cached messages."""
         for batch in self._batches:
             await asyncio.sleep(self._limits.sse_comment_ms / 1000 / len(self._batches))
             for reader in batch:

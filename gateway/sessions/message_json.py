@@ -44,6 +44,5 @@ def needs_text(text: str, values: list[Any], form: BodyForm) -> bool:
 
 
 def times_of(message: Message) -> dict[str, int]:
-    """Return the field `at`, and `sent_at` if the message was originally sent at another time."""
     at, sent_at = message.stored_at_us // 1000, shown_time_us(message) // 1000
     return {"at": at} if sent_at == at else {"at": at, "sent_at": sent_at}

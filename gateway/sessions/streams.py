@@ -96,7 +96,6 @@ def check_not_reserved(session: str) -> None:
 
 
 def for_producer(response: HttpResponse) -> HttpResponse:
-    """Turn a permission error (403) into a 400 for a request with a Producer-Id."""
     if response.status != 403 or b"producer-epoch" in dict(response.headers):
         return response
     return problem(400, f"forbidden: {responses.value_of(response.body)['detail']}", kind=ProblemType.FORBIDDEN)
@@ -453,7 +452,6 @@ def missing(state: mutations.MutationResult) -> HttpResponse:
 
 
 def gone(first_available: int) -> HttpResponse:
-    """Return the 410 response for an offset whose messages were trimmed or deleted."""
     first = b"stream-first-offset", offset_of(first_available - 1)
     return problem(410, f"the messages before seq {first_available} are gone: continue at Stream-First-Offset", first)
 
@@ -551,7 +549,6 @@ def described(state: mutations.MutationResult) -> HttpResponse:
 
 
 def read(request: responses.Request, query: StreamReadQuery, page: StreamPage, cursor: int) -> HttpResponse:
-    """Return the response to a plain GET or a long poll."""
     headers = [*_offset_headers(page), *_NO_PAGE]
     if page.has_older:
         headers.append((b"stream-before", b"%d" % page.messages[0].seq))

@@ -38,8 +38,6 @@ from trilogue.gateway.sessions.checks import Checker
 
 @dataclass(eq=False)
 class Writer:
-    """Writes with one client."""
-
     _parts: ClientParts
     _check_actor: Callable[[Rights, Mutation], Awaitable[None]]  # guards the sessions of actors
     _checker: Checker | None

@@ -31,7 +31,6 @@ def event(name: bytes, value: Any) -> bytes:
 
 
 def unread_suffix(unread: int, is_capped: bool) -> bytes:
-    """Encode the end of an event that has a prefix."""
     return (b'%d,"unread_capped":true}\n\n' if is_capped else b"%d}\n\n") % unread
 
 

@@ -30,8 +30,6 @@ RETRY_S: Final = 0.5
 
 
 class RoomLoader:
-    """Runs the passes of one gateway's rooms."""
-
     def __init__(self, parts: ClientParts, tasks: Tasks) -> None:
         self.moments = itertools.count(1)
         self._parts = parts

@@ -43,8 +43,6 @@ class Flusher:
 
 @dataclass(slots=True, eq=False, repr=False)
 class Output:
-    """The response of one stream, after its headers."""
-
     _call: AdmittedRequest
     _reader: LiveReader
     _flusher: Flusher

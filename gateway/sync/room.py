@@ -75,7 +75,6 @@ class RoomPosition:
 
     @property
     def counted_after(self) -> int:
-        """The seq after which messages are unread."""
         return max(self.position, self.hidden_upto)
 
     @property
@@ -84,11 +83,9 @@ class RoomPosition:
 
     @property
     def _preview_seq(self) -> int:
-        """The seq of the room's preview if the member may see it, or 0."""
         return self.room.last_seq if self.hidden_upto < self.room.last_seq else 0
 
     def tag(self, may_write: bool, is_actor: bool) -> int:
-        """Return the tag of the place's row (``summary``)."""
         room = self.room
         flags = self.is_capped, room.properties.closed, room.is_deleted, is_actor, may_write
         settings = self.settings.muted, self.settings.hides(self._preview_seq)
@@ -207,7 +204,6 @@ class Room(CountedRoom):
         outlet.counted(place, before != (place.position, place.unread, place.is_capped))
 
     def hold(self) -> None:
-        """Hold all further messages until the session has been looked at again."""
         if self._held is None:
             self._held = []
         if self.changed_at is None:

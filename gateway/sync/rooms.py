@@ -31,8 +31,6 @@ UNUSED_SESSIONS_MAX: Final = 200_000
 
 
 class Rooms:
-    """Creates, shares and drops a gateway's `Room` and `FollowedPositions` objects."""
-
     def __init__(
         self, parts: ClientParts, open_client: Callable[[], Awaitable[Client]], tasks: Tasks, clock: Callable[[], float]
     ) -> None:

@@ -153,7 +153,6 @@ class SyncStream:
             self._update(sessions)
 
     def _update(self, sessions: Collection[str]) -> None:
-        """Join, leave or recount each of these sessions, as needed."""
         moment = self._rooms.now() if self._is_ready else self._opened_at
         withdrawn = set()
         for session in sessions:
@@ -244,7 +243,6 @@ class SyncStream:
                 self._enqueue_rows([place for place in batch if place in self._due])
 
     async def _send_differences(self, buckets: list[int], is_shallow: bool) -> None:
-        """Send only the rows that differ from the device's summary."""
         for batch in _in_buckets(self._places.values(), len(buckets)):
             await self._count_fully([place for places in batch.values() for place in places], is_shallow)
             if self._reader.is_over:
@@ -262,7 +260,7 @@ class SyncStream:
                 self.output.add(events.event(b"outdated", outdated))
 
     async def _count_fully(self, places: list[RoomPosition], is_shallow: bool) -> None:
-        """Send events until each of these places has been left, or is due with a count of the stream's depth."""
+        """Send events until each of these places has been left, or is due for a row whose count is no longer shallow."""
         for place in places:
             if is_shallow and place.is_capped and place in place.room.places and not self._reader.is_over:
                 self.outdated(place)
@@ -271,7 +269,6 @@ class SyncStream:
         await self._until_due(places)
 
     async def _poll(self) -> None:
-        """Send the rows if the cursor is outdated, and otherwise the next events."""
         await self._until(lambda: all(place.is_current or place in self._due for place in reversed(self._places.values())))
         is_current, before_bytes = bool(self._cursor) and self._digest() == self._cursor, self.output.queued_bytes
         if is_current:
@@ -303,7 +300,6 @@ class SyncStream:
         return not self._reader.is_over
 
     async def _until_due(self, places: list[RoomPosition]) -> None:
-        """Send events until each of these places is due or has been left."""
         await self._until(lambda: all(place in self._due or place not in place.room.places for place in reversed(places)))
 
     # ------------------------------------------------------------------ sending
@@ -326,7 +322,6 @@ class SyncStream:
         return place.row(*self._flags(place))
 
     def _flags(self, place: RoomPosition) -> tuple[bool, bool]:
-        """Return whether the member may write, and whether the room is an actor's session."""
         return self._access.may("write", place.room.name), is_of_actor(place.room.name, self._rooms.class_names)
 
     async def _until(self, is_done: Callable[[], bool]) -> None:

@@ -95,7 +95,6 @@ class Subscriptions:
             group.remove(session)
 
     def place_again(self) -> None:
-        """Retry the sessions that no lane had room for."""
         unplaced, self._unplaced = self._unplaced, {}
         for watcher in unplaced.values():
             self.add(watcher)

@@ -2,7 +2,6 @@
 
 from typing import Final
 
-import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
@@ -28,8 +27,8 @@ def _calls_of_batch(batch: pa.RecordBatch) -> pa.Array:
     mask = may_be_calls(batch)
     if not mask.true_count:
         return pa.nulls(len(batch), pa.string())
-    rows, texts = np.flatnonzero(mask.to_numpy(zero_copy_only=False)), np.full(len(batch), None, object)
-    found = batch.take(rows)
+    found = batch.filter(mask)
     pairs = zip(found["session"].cast(pa.string()).to_pylist(), found["body"].to_pylist(), strict=True)
-    texts[rows] = [call_json(body) if "/" in session else None for session, body in pairs]
-    return pa.array(texts, pa.string())
+    texts = pa.array([call_json(body) if "/" in session else None for session, body in pairs], pa.string())
+    nulls = pa.nulls(len(batch), pa.string())
+    return nulls if texts.null_count == len(texts) else pc.replace_with_mask(nulls, mask, texts)

@@ -7,12 +7,12 @@ is treated like that of a `post`.
 
 from collections import Counter
 from collections.abc import Iterator, Sequence
-from itertools import chain, repeat
-from sys import getrefcount
+from itertools import repeat
 from typing import Any, NamedTuple, Protocol, overload
 
 from trilogue.actors.protocol.errors import PostsFailed, TrilogueError
 from trilogue.actors.protocol.messages import Ack
+from trilogue.client.outbox.thread_future import observed
 
 _new = tuple.__new__  # Builds an `Ack` without the Python-level call of its constructor.
 
@@ -66,7 +66,7 @@ class StoredMessages:
                 return
             owners = [None if type(owner) is BulkPost else owner for owner in owners]
         columns: Sequence[Any] = self._columns
-        if len(rows := _observed(owners)) < len(owners):
+        if len(rows := observed(owners)) < len(owners):
             owners, *columns = ([*map(column.__getitem__, rows)] for column in (owners, *columns))
         for waiter, ack in zip(owners, self._acks(*columns) if rows else (), strict=True):
             if waiter is not None and not waiter.done():
@@ -85,15 +85,6 @@ class StoredMessages:
         tickets = range(first_ticket, first_ticket + len(acks))
         for ticket in filter(tickets.__contains__, known) if len(known) < len(tickets) else filter(known.__contains__, tickets):
             acks[ticket - first_ticket] = known[ticket]
-
-
-def _observed(waiters: list[Any]) -> list[int]:
-    """Return the positions of the waiters, except for futures that have no callback, and that only this list holds.
-
-    Most programs drop the futures of their posts. Nobody can see such a future's ack, which costs a sixth of a `post`.
-    """
-    *references, unheld = map(getrefcount, chain(waiters, [object()]))
-    return [row for row, one in enumerate(waiters) if references[row] != unheld or getattr(one, "_callbacks", True)]
 
 
 class PostedAcks(Sequence[Ack]):

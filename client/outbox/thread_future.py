@@ -19,6 +19,8 @@ import weakref
 from collections.abc import Callable
 from concurrent.futures import CancelledError, Future, InvalidStateError
 from concurrent.futures._base import CANCELLED_AND_NOTIFIED, FINISHED, PENDING
+from itertools import chain
+from sys import getrefcount
 from typing import Any, Final
 
 logger = logging.getLogger(__name__)
@@ -201,3 +203,12 @@ def _tell(end: tuple[Any, Future[Any]] | None) -> bool:
 def start_thread(thread: threading.Thread) -> None:
     """Start a thread from a bare one. `Thread.start` waits under a lock that the new thread needs, and signals can reach it."""
     _thread.start_new_thread(thread.start, ())
+
+
+def observed(waiters: list[Any]) -> list[int]:
+    """Return the positions of the waiters, except for futures that have no callback, and that only this list holds.
+
+    Most programs drop the futures of their posts. Nobody can see such a future's ack, which costs a sixth of a `post`.
+    """
+    *references, unheld = map(getrefcount, chain(waiters, [object()]))
+    return [row for row, one in enumerate(waiters) if references[row] != unheld or getattr(one, "_callbacks", True)]

@@ -65,7 +65,9 @@ def table_of(blocks: Sequence[Block], edits: Sequence[int | list[int]]) -> pa.Ta
         return values + ranks * np.array([type(part) is not list for part in parts])[owners] if counts_up else values
 
     names = texts(senders)
-    if _is_one_text(origins):  # Appending is three times as fast as joining.
+    if _is_one_text(origins) and _is_one_text(senders):
+        sender_ids = texts([senders[0] + origins[0]])
+    elif _is_one_text(origins):  # Appending is three times as fast as joining.
         sender_ids = pc.binary_replace_slice(names, _TEXT_END, _TEXT_END, origins[0], memory_pool=_POOL)
     else:
         sender_ids = pc.binary_join_element_wise(names, texts(origins), "", memory_pool=_POOL)

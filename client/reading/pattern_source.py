@@ -34,7 +34,7 @@ from trilogue.client.reading.cursors import NOW, START, SavedPosition
 from trilogue.client.reading.marks import PartitionMarks
 
 SENDING_TURNS: Final = 4
-"""The iterations of the event loop that a request to a store needs to leave, once the stores are known."""
+"""The iterations of the event loop that a request needs to leave, once its receiver is known."""
 
 _decode_entries: Final = msgpack.Decoder(list[wire.SentPageEntry]).decode
 
@@ -147,6 +147,11 @@ def _unpacked(page: wire.PackedPage) -> PatternPage:
         raise ProtocolError(f"a page of a pattern is malformed: {error}") from None
 
 
+async def _let_requests_leave() -> None:
+    for _ in range(SENDING_TURNS):
+        await asyncio.sleep(0)
+
+
 class PatternSource:
     """Reads one log in pages of about `size_bytes`. Its calls raise `Unavailable` if it does not respond, or `Divided`."""
 
@@ -232,13 +237,17 @@ class PatternSource:
                 page = await coming[0]
                 end, changes = LogPosition(*page.end), page.changes and ChangePosition(*page.changes)
                 coming = [request(end, changes)] if end.frame < span.last else []
-                # The next request must leave before this page keeps the loop busy. Its lookup of the stores goes ahead of
-                # the request for the mark, so it has ended when the mark arrives.
-                await asyncio.sleep(0)
-                mark = await self.marks.at(end.last_frame_read if changes is None else None, last_mark)
-                for _ in range(SENDING_TURNS if coming else 0):
-                    await asyncio.sleep(0)
-                yield _unpacked(page)._replace(mark=mark)
+                marking = asyncio.ensure_future(self.marks.at(end.last_frame_read if changes is None else None, last_mark))
+                # The page is decoded while the SessionActor names the stores and the mark. The stores' names arrive first,
+                # so the next request can leave before the program keeps the loop busy.
+                try:
+                    await _let_requests_leave()
+                    decoded = _unpacked(page)
+                    mark = await marking
+                finally:
+                    await cancel_and_wait([marking])
+                await _let_requests_leave()
+                yield decoded._replace(mark=mark)
         finally:
             await cancel_and_wait(coming)
 

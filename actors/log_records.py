@@ -15,7 +15,6 @@ _ORIGINAL: Final = "_trilogue_message"
 
 
 def escape_own_records() -> None:
-    """Escape the message and the traceback of each record that a logger under `trilogue` creates from now on."""
     create = logging.getLogRecordFactory()
 
     def create_escaped(*args: Any, **kwargs: Any) -> logging.LogRecord:

@@ -11,8 +11,6 @@ type TlsMode = Literal["off", "on", "mutual"]
 
 
 class CountsStatus(TypedDict):
-    """An actor's totals since its process started (`Counts`)."""
-
     bytes_in: int
     bytes_out: int
     turned_away: int
@@ -29,8 +27,6 @@ class CountsStatus(TypedDict):
 
 
 class ExpiringCredential(TypedDict):
-    """A certificate or a token that expires soon."""
-
     what: str  # "certificate", "authority", "client certificate" or "token"
     name: str  # the peer that uses it, or "" if it is the actor's own
     end_s: int  # the Unix time
@@ -167,8 +163,6 @@ class ScrubberStatus(TypedDict):
 
 
 class DamageStatus(TypedDict):
-    """An unreadable byte range of a journal segment (`Damage`)."""
-
     segment: int
     start: int
     end: int

@@ -13,20 +13,14 @@ MAX_TEXT_FILE_BYTES = 16 << 20
 
 
 class TextFileError(OSError, ValueError):
-    """A file is too large or is not text. The message names the file and the fix.
-
-    It is an `OSError`, so code that handles an unreadable file handles this case too.
-    """
+    """A file is too large or is no text. As an `OSError`, it is handled like an unreadable file. The message names the fix."""
 
     def __str__(self) -> str:
         return f"{self.filename}: {self.strerror}"
 
 
 def decode_text(data: bytes, name: str) -> str:
-    """Decode UTF-8, remove byte order marks at the start, and end every line with `\\n`.
-
-    Raises `TextFileError` for any other data. The error refers to the data as `name`, and never quotes it.
-    """
+    """Decode UTF-8, without leading byte order marks or CRLF. Raises `TextFileError`, which has `name`, and never the data."""
     try:
         text = data.decode()
     except UnicodeDecodeError as error:
@@ -38,10 +32,7 @@ def decode_text(data: bytes, name: str) -> str:
 
 
 def read_text(path: str | os.PathLike[str], *, max_bytes: int = MAX_TEXT_FILE_BYTES) -> str:
-    """Return the text of a file, as `decode_text` does. Blank lines and surrounding spaces are kept.
-
-    Raises `TextFileError` if the file is not text or is larger than `max_bytes`, and another `OSError` if it cannot be read.
-    """
+    """Return a file's `decode_text`, unstripped. Raises `TextFileError`, also above `max_bytes`, or another `OSError`."""
     with open(path, "rb") as file:
         data = file.read(max_bytes + 1)
     if len(data) > max_bytes:

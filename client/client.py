@@ -1218,7 +1218,6 @@ def parts_of(client: Client) -> ClientParts:
 
 
 def is_restored(client: Client) -> bool:
-    """Return whether the client has closed itself because the system was restored."""
     return client._ending is not None
 
 
@@ -1247,7 +1246,6 @@ async def _wait_until_cancelled() -> None:
 
 
 def _plain_sessions[T](sessions: T) -> T:
-    """Apply `plain_text` to one name, or to the keys of a mapping."""
     plain = {plain_text(name): at for name, at in sessions.items()} if isinstance(sessions, Mapping) else plain_text(sessions)
     return cast(T, plain)
 

@@ -5,8 +5,6 @@ from typing import Final, Protocol
 
 
 class RunningHandler(Protocol):
-    """The handler whose code runs in a context."""
-
     def check_write(self, what: str) -> None:
         """Raise `UsageError` unless the running code may make this write through a client."""
 

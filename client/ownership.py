@@ -31,7 +31,6 @@ ray_is_inherited = False
 
 
 def new_loop() -> asyncio.AbstractEventLoop:
-    """Create an event loop for a client's own use, using uvloop if it is installed."""
     try:
         import uvloop
     except ImportError:
@@ -58,8 +57,6 @@ os.register_at_fork(after_in_child=_begin_child)
 
 
 class ClientOwner:
-    """Records the process, thread and event loop that opened a client, and whether the client is open."""
-
     def __init__(self) -> None:
         self.is_open = False
         self.is_shut = False
@@ -68,7 +65,6 @@ class ClientOwner:
         self.thread = 0
 
     def begin(self) -> None:
-        """Bind the client to the current process, thread and event loop."""
         self.pid = pid
         self.thread = get_ident()
         self._loop = asyncio.get_running_loop()
@@ -95,16 +91,13 @@ class ClientOwner:
         return self._loop.create_future()
 
     def check_loop(self) -> None:
-        """Raise `UsageError` if the caller does not run in the client's event loop."""
         self.check_process()
         if self.pid is not None and (get_ident() != self.thread or not self._loop.is_running()):
             raise UsageError(OTHER_LOOP)
 
     def check_process(self) -> None:
-        """Raise `UsageError` if the client was inherited from the parent process through a fork."""
         check(self.pid)
 
     @property
     def is_inherited(self) -> bool:
-        """Whether the client was inherited from the parent process through a fork."""
         return self.pid is not None and self.pid != pid

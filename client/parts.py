@@ -24,8 +24,6 @@ if TYPE_CHECKING:
 
 
 class ClientParts:
-    """Everything that a client builds on its connections. Each component exists once per client."""
-
     def __init__(
         self, links: Links, outbox: Outbox, file: OutboxOnDisk | None, sender: str | None, tasks: Tasks, owner: ClientOwner
     ) -> None:
@@ -46,7 +44,6 @@ class ClientParts:
 
     @cached_property
     def tables(self) -> Tables:
-        """The reader of Arrow tables."""
         from trilogue.client.reading.tables import Tables  # Imported lazily, because Arrow is slow to load.
 
         return Tables(self.history)

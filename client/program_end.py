@@ -1,11 +1,10 @@
-"""Closes the clients that a program has left open, and fails the program if posts are lost. Rules:
+"""Closes the clients that a program has left open, and fails the program if posts are lost.
 
-1. A client is watched from its opening until `close` has told the program about all its failures.
-2. An event loop that shuts down, as at the end of `asyncio.run`, closes its clients. The others are closed when the process
-   ends, after its other threads. That includes a child of `multiprocessing`.
-3. A pool stops its workers with SIGTERM, also after success. So a child of `multiprocessing` that has no handler for that
-   signal closes its clients before it dies, unless the signal has interrupted a client or an event loop.
-4. If posts are lost, the error goes to standard error, and the exit code is 1, also for the parent of a pool (``lost_posts``).
+- An event loop that shuts down, as at the end of `asyncio.run`, closes its clients. The others are closed when the process
+  ends, after its other threads. That includes a child of `multiprocessing`.
+- A pool stops its workers with SIGTERM, also after success. So a child of `multiprocessing` that has no handler for that signal
+  closes its clients before it dies, unless the signal has interrupted a client or an event loop.
+- If posts are lost, the error goes to standard error, and the exit code is 1, also for the parent of a pool (``lost_posts``).
 """
 
 import asyncio
@@ -42,8 +41,6 @@ class WatchedClient(Protocol):
 
 
 class _Process:
-    """The state of this process. A forked child starts with a new one."""
-
     def __init__(self) -> None:
         self.clients: dict[WatchedClient, None] = {}
         self.prune_at = PRUNED_FROM_CLIENTS
@@ -86,7 +83,6 @@ def watch(client: WatchedClient) -> None:
 
 
 def release(client: WatchedClient) -> None:
-    """Stop watching a client."""
     _process.clients.pop(client, None)
 
 

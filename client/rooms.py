@@ -73,7 +73,6 @@ class Member(NamedTuple):
 
 
 async def create_room(parts: ClientParts, session: str, sender: str) -> bool:
-    """Implement `Client.create`."""
     result = await parts.mutations.create(Mutation(session, CREATE, content_type=_JSON), sender)
     if result.outcome != MutationOutcome.DONE and (kind := result.properties.content_type) != _JSON:
         raise UsageError(f"session {session!r} exists {f'with the type {kind}' if kind else 'without a content type'}")
@@ -97,7 +96,6 @@ class RoomScope(NamedTuple):
         return 0 if after and self.may_read(room) else after
 
     def rooms(self, known: MemberPositions) -> set[str]:
-        """Return the member's rooms, including actors."""
         return {*self.granted, *(name for name in known.positions if is_room(name, self.granted, known, self.may_read))}
 
 
@@ -124,7 +122,6 @@ async def _scope_of(parts: ClientParts, member: str, read: Sequence[str], *, omi
 
 
 async def unread_counts(parts: ClientParts, member: str, read: Sequence[str], session: str | None) -> dict[str, UnreadCount]:
-    """Implement `Client.unread_counts`."""
     counts, _ = await unread_counts_in(parts, await _scope_of(parts, member, read, omits_actors=session is None), session)
     return counts
 
@@ -144,7 +141,6 @@ async def unread_counts_in(parts: ClientParts, scope: RoomScope, session: str | 
 async def rooms(
     parts: ClientParts, member: str, read: Sequence[str], after: str, limit: int, hidden: bool
 ) -> list[RoomSummary]:
-    """Implement `Client.rooms`."""
     page, _ = await rooms_in(parts, await _scope_of(parts, member, read, omits_actors=True), after, limit, hidden)
     return page
 
@@ -208,7 +204,6 @@ async def _last_times(parts: ClientParts, heads: Mapping[str, int], limit: int) 
 
 
 async def members(parts: ClientParts, session: str, after: str, limit: int | None, joined: bool) -> list[Member]:
-    """Implement `Client.members`."""
     links = parts.links
     most = links.limits.returned_items_max
     if not isinstance(after, str) or type(joined) is not bool:
@@ -245,7 +240,6 @@ async def names_of(links: Links, session: str, after: str, limit: int, joined: b
 
 
 async def standings_of(links: Links, session: str, names: Collection[str]) -> dict[str, tuple[int, int]]:
-    """Return what `wire.Standings` says of each member."""
 
     async def ask(log: int, some: list[str]) -> None:
         for batch in batched(some, links.limits.request_members_max, strict=False):

@@ -687,10 +687,7 @@ def with_client[Result](client: SyncClient, work: Callable[[Client], Coroutine[A
 
 
 async def with_client_async[Result](client: SyncClient, work: Callable[[Client], Coroutine[Any, Any, Result]]) -> Result:
-    """Like `with_client`, but awaitable from another event loop without blocking a thread.
-
-    Cancellation only stops the waiting: `work` runs to completion.
-    """
+    """Like `with_client`, but awaitable in another event loop. Cancelling stops only the wait: `work` runs to completion."""
     call: Future[Result] = ThreadFuture()
     outcome: Future[Result] = ThreadFuture()
     outcome.set_running_or_notify_cancel()  # Cancelling the awaiting task then cannot cancel this future.

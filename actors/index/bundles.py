@@ -41,22 +41,18 @@ _new = tuple.__new__
 
 
 class Bundle(msgspec.Struct, array_like=True, gc=False):
-    """The content of a row."""
-
     sessions: list[str]
     ends: Sequence[int]  # For each session, the offset after its last item.
     items: bytes
     senders: bytes  # Packed, because many reads do not need them: the names and the origins, each a list or one for all.
 
     def of(self, session: str) -> bytes:
-        """Return the session's items, which may be none."""
         at = bisect_left(self.sessions, session)
         if at == len(self.sessions) or self.sessions[at] != session:
             return b""
         return self.items[self.ends[at - 1] if at else 0 : self.ends[at]]
 
     def part_of(self, session: str) -> IndexPart | None:
-        """Return the session's entries."""
         return _new(IndexPart, (entries, *self.sender_columns())) if (entries := self.of(session)) else None
 
     def sender_columns(self) -> tuple[list[str], list[str]]:
@@ -97,7 +93,6 @@ class FlatItems(NamedTuple):
         return self._replace(senders=[*map(senders.__getitem__, own)], origins=[*map(origins.__getitem__, own)])
 
     def part(self, start: int, stop: int, item_bytes: int) -> FlatItems:
-        """Return the items from `start` up to but excluding `stop`."""
         low, high = start * item_bytes, min(stop * item_bytes, len(self.packed))
         first, last = bisect_right(self.ends, low), bisect_left(self.ends, high)
         ends = [*map(sub, self.ends[first:last], repeat(low)), high - low]

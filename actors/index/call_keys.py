@@ -69,7 +69,6 @@ class CallKeys:
         self._released: dict[tuple[str, int], int] = {}  # Compaction asks for each record.
 
     def is_valid_for(self, index: PartitionIndex) -> bool:
-        """Return whether this instance was made for the index in its present state."""
         return index is self._index and index.upto == self._upto
 
     def renew(self, session: str, asked: Iterable[str], found: dict[str, list[Any]], now_us: int, limits: Limits) -> None:
@@ -84,10 +83,7 @@ class CallKeys:
             found[key] = [one.seq, max(ended_us, one.stored_at_us), one.digest]
 
     def released_upto(self, session: str, over_us: int) -> int:
-        """Return the seq up to which the session's keys may be dropped, if they were stored before `over_us`.
-
-        `over_us` must lie `Limits.key_kept_us` in the past.
-        """
+        """Return the seq up to which keys from before `over_us` may go. That must lie `Limits.key_kept_us` in the past."""
         if (session, over_us) not in self._released:
             if len(self._released) >= CACHED_SESSIONS_MAX:
                 self._released.clear()
@@ -121,7 +117,6 @@ class CallKeys:
 
     @property
     def has_classes(self) -> bool:
-        """Whether the system has any actor class."""
         return bool(self._classes)
 
     def newest_commit(self, session: str) -> bytes:
@@ -155,7 +150,6 @@ class CallKeys:
 
     @cached_property
     def _groups(self) -> dict[str, str]:
-        """The group of each class."""
         return {name: group for group, slash, name in (one.partition("/") for one in self._classes) if slash}
 
     @cached_property

@@ -160,10 +160,7 @@ class Segment(NamedTuple):
 
 
 def numbering_of(sender_id: str) -> str:
-    """Return the name under which the table `senders` lists a sender.
-
-    All senders of a stream share their numbers, so they share a name. That saves a row for nearly each message of a chat.
-    """
+    """Return a sender's name in the table `senders`. A stream's senders share one, which saves a row for most chat messages."""
     return STREAMED_MARK + sender_id[-OUTBOX_ID_HEX_DIGITS:] if is_streamed(sender_id) else sender_id
 
 
@@ -187,10 +184,7 @@ class DiskIndex:
 
     @classmethod
     def open(cls, path: Path | None, mark: str, limits: Limits = DEFAULT_LIMITS) -> DiskIndex:
-        """Open the index at `path`, or in memory if `path` is None.
-
-        The file is recreated if it is damaged, or if its stored identity differs from `mark`.
-        """
+        """Open the index at `path`, or in memory. A file that is damaged, or has another identity than `mark`, is recreated."""
         if path is not None:
             with contextlib.suppress(sqlite3.Error, DiskIndexDamaged, OtherFile, NewerFormat):
                 return cls._opened(path, mark, limits)
@@ -217,12 +211,10 @@ class DiskIndex:
             self.segments.append(Segment._make(columns))
 
     def close(self) -> None:
-        """Close the file. Idempotent."""
         self.database.close()
 
     @property
     def size_bytes(self) -> int:
-        """The disk space used by the index files, in bytes."""
         if self.path is None:
             return 0
         return sum(path.stat().st_size for path in _files_of(self.path) if path.exists())
@@ -260,10 +252,7 @@ class DiskIndex:
         return segment, words, len(words) - 1
 
     def filled(self, table: str, partition: int) -> list[int]:
-        """Return the ids of the partition's segments that have rows in `table`.
-
-        Most segments have no trims, properties or edits, so this list saves many queries.
-        """
+        """Return the partition's segments with rows in `table`. Most have no trims, properties or edits, and need no query."""
         if (found := self._filled.get((table, partition))) is None:
             own = self.segments_of(partition)
             query = f"SELECT 1 FROM {table} WHERE segment = ? LIMIT 1"
@@ -271,7 +260,6 @@ class DiskIndex:
         return found
 
     def use(self, segments: list[Segment]) -> None:
-        """Replace the list of live segments."""
         self.segments = sorted(segments, key=lambda one: one.upto)
         self._words = {one.id: self._words[one.id] for one in segments if one.id in self._words}
         self._filled = {}
@@ -311,10 +299,7 @@ class DiskIndex:
     # ------------------------------------------------------------------ senders
 
     def senders(self, partition: int, session: str, count: int) -> dict[str, int]:
-        """Return the senders that are not streamed, with their last numbers: all, or at least `count`. Do not change it.
-
-        If some are left out, the numbers may be too low.
-        """
+        """Return at least `count` unstreamed senders, with last numbers that are exact if all are listed. Do not change it."""
         if not (segments := self.segments_with_hash(partition, name_hash(session) ^ NUMBERED)):
             return {}
         if (cached := self._senders.get(asked := (session, count, *segments))) is not None:
@@ -494,7 +479,6 @@ def _checked(session: str, row: tuple[Any, ...]) -> tuple[str, int, int, int]:
 
 
 def remove(path: Path) -> None:
-    """Delete the database file and SQLite's auxiliary files."""
     for file in _files_of(path):
         file.unlink(missing_ok=True)
 

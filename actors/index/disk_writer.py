@@ -44,8 +44,6 @@ _TABLES: Final = "senders", *_COPIED
 
 
 class DiskIndexWriter:
-    """Performs all writes to an on-disk index: adds segments, merges them, and deletes orphaned rows."""
-
     def __init__(
         self, disk_index: DiskIndex, limits: Limits, keys_released_upto: Callable[[int, str, int], int] = lambda *_: 1 << 62
     ) -> None:
@@ -130,7 +128,6 @@ class DiskIndexWriter:
             insert(self._database, "INSERT INTO senders", [(segment, *row, crc_of(*row)) for row in rows])
 
     def merge(self) -> Job | None:
-        """Return the job for the next merge, or None if no merge is due."""
         segments = self._disk_index.segments
         for partition in {segment.partition for segment in segments}:
             for level in range(LEVELS_MAX):
@@ -186,7 +183,6 @@ class DiskIndexWriter:
             after = end
 
     def sweep(self) -> Job | None:
-        """Return a job that deletes orphaned rows, or None if there are none."""
         return self._sweep(min(self._garbage)) if self._garbage else None
 
     def _sweep(self, segment: int) -> Job:
@@ -204,7 +200,6 @@ class DiskIndexWriter:
         self._has_swept = True
 
     def shrink(self) -> Job | None:
-        """Return a job that releases free pages to the file system, or None if too few are free."""
         if self._has_swept and self._is_sparse():
             return self._shrink()
         self._has_swept = False
@@ -221,7 +216,6 @@ class DiskIndexWriter:
         self._database.execute("PRAGMA wal_checkpoint(PASSIVE)").fetchall()  # Only a checkpoint truncates the file.
 
     def forget(self, partition: int) -> None:
-        """Remove all segments of the partition."""
         gone = [segment for segment in self._disk_index.segments if segment.partition == partition]
         with transaction(self._database):
             self._database.execute("DELETE FROM segments WHERE partition = ?", (partition,))
@@ -244,7 +238,6 @@ class DiskIndexWriter:
         self._has_swept = True
 
     def note_counted(self, values: bytes) -> None:
-        """Save the compactor's encoded counts of reclaimable bytes, replacing the previous counts."""
         self._database.execute("REPLACE INTO counted VALUES (1, ?, ?)", (values, crc32(values)))
 
     # ------------------------------------------------------------------ statements
@@ -255,10 +248,7 @@ class DiskIndexWriter:
             yield
 
     def _copy(self, table: str, old: list[int], new: int, after: str) -> str | None:
-        """Do one step of a merge: copy the rows of a few sessions from the segments `old` to the segment `new`.
-
-        Starts after the session name `after`. Returns the last name copied, or None if no sessions remain.
-        """
+        """Copy a few sessions that follow `after` from the segments `old` to `new`. Return the last one, or None at the end."""
         end = self._end_of_slice(table, old, after)
         until = "" if end is None else "AND session <= ?3"
         columns, grouping = _COPIED[table], "GROUP BY session" if table == "streams" else ""

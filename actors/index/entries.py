@@ -114,7 +114,6 @@ class IndexPart(NamedTuple):
         return last_seq_in(self.entries)
 
     def place(self, k: int) -> RecordLocation:
-        """Unpack an entry. A negative `k` counts from the end."""
         last, frame, first, n, time_us, offset, size, crc, share, row, sender = ENTRY.unpack_from(self.entries, k * ENTRY_BYTES)
         sender_id = self.senders[sender] + self.origins[sender]
         return _new(RecordLocation, (first, n, frame, offset, size, crc, sender_id, last + 1 - first, share, row, time_us))
@@ -124,7 +123,6 @@ class IndexPart(NamedTuple):
         return map(self.place, range(bisect_left(memoryview(self.entries).cast("Q")[word::_WORDS], least), len(self)))
 
     def sender_ids(self) -> Iterator[str]:
-        """Yield each entry's sender id."""
         own = senders_in(self.entries).tolist()
         return map(add, map(self.senders.__getitem__, own), map(self.origins.__getitem__, own))
 

@@ -9,7 +9,6 @@ Only `status` is thread-safe.
 - *Damage and full disks.* A damaged on-disk index is deleted and rebuilt from the journal. If the disk is full, the file is
   left unchanged, new entries stay in memory, and the flush is retried. If no file can be created, the SQLite database is kept
   in memory.
-- *Slices.* Work is done in slices: each call returns soon after its deadline.
 - *Saved counts.* The compactor counts how many bytes it could reclaim, and saves these counts in the index file. For each
   partition, it also saves the frame up to which it has counted. The saved counts are reused only if the journal still holds
   that frame, and the on-disk index does not extend past it. The trims in later frames are then reported to the compactor again.
@@ -95,7 +94,6 @@ class IndexManager:
         self.indexes.clear()
 
     def close(self) -> None:
-        """Close the on-disk index."""
         self.disk_index.close()
 
     def of(self, partition: int) -> PartitionIndex:
@@ -125,7 +123,6 @@ class IndexManager:
         return self.of(partition)
 
     def keys_released_upto(self, partition: int, session: str, over_us: int) -> int:
-        """Implement `CallKeys.dropped_upto` for any partition."""
         if self.read_record is None or not may_be_actor(session):
             return SEQ_END
         if (index := self.known(partition)) is None or index.recent.whole_from > index.upto:
@@ -135,7 +132,6 @@ class IndexManager:
         return self._call_keys.dropped_upto(session, over_us)
 
     def drop(self, partition: int) -> None:
-        """Delete the partition's index."""
         if self._writing is not None and self._writing.partition == partition:
             self._writing = self._flush = None
         self.indexes.pop(partition, None)
@@ -180,10 +176,7 @@ class IndexManager:
                 return
 
     def tidy(self, deadline: float, *, rest: bool) -> bool:
-        """Flush and merge index segments until the deadline. Return True if work remains.
-
-        An idle store passes `rest=True`, so that nearly all in-memory entries are flushed.
-        """
+        """Flush and merge until the deadline, and return whether work remains. With `rest`, flush nearly all entries."""
         while self._clock() < deadline:
             if self._flush is not None or self._is_full() or self._flushed_early() or (rest and self._is_worth_writing()):
                 if not self._write_a_little(deadline):
@@ -200,7 +193,6 @@ class IndexManager:
         return max(flushed.values(), default=0) > most and not self.write_error
 
     def _flushed_early(self) -> PartitionIndex | None:
-        """Return an index that is due for an early flush."""
         for index in self.indexes.values():
             recent = index.recent
             if recent.folds and recent.size_bytes >= EARLY_FLUSH_SESSION_BYTES_MIN * len(recent.sessions.entries):
@@ -217,10 +209,7 @@ class IndexManager:
         return self._recent_bytes() >= self._limits.index_recent_bytes_max and self._may_write()
 
     def _is_worth_writing(self) -> bool:
-        """Return True if an idle store should flush its index now.
-
-        Even a small flush is useful. If the journal later loses a frame, the index still has each message's seq and `n`.
-        """
+        """Even a small flush is useful: if the journal later loses a frame, the index still has its seqs and numbers."""
         size = self._recent_bytes()
         is_due = size > 0 and self._clock() >= self._wrote_at + IDLE_FLUSH_S
         is_due = is_due or any(index.recent.folds for index in self.indexes.values())  # They free space only once flushed.
@@ -321,7 +310,6 @@ class IndexManager:
     # ------------------------------------------------------------------ status
 
     def status(self) -> IndexStatus:
-        """Return the state of the indexes for status output. Thread-safe."""
         return {
             "indexed_upto": {partition: index.upto for partition, index in sorted(self.indexes.copy().items())},
             "memory_bytes": sum(index.size_bytes for index in self.indexes.copy().values()),

@@ -88,8 +88,6 @@ type MayContinue = Callable[[int], bool]
 
 
 class PartitionIndex:
-    """Locates the messages of one partition's sessions."""
-
     def __init__(self, partition: int, disk_index: DiskIndex, stored: StoredRuns, read: ReadRecord) -> None:
         self.partition = partition
         self.limits = limits = disk_index.limits
@@ -111,13 +109,11 @@ class PartitionIndex:
 
     @property
     def has_folds(self) -> bool:
-        """Whether any session has a fold."""
         is_leaving = self.leaving is not None and self.leaving.folds
         return bool(self.partition in self._disk_index.folds.partitions or self.recent.folds or is_leaving)
 
     @property
     def has_edits(self) -> bool:
-        """Whether any message may be edited or erased."""
         is_leaving = self.leaving is not None and self.leaving.edits
         return bool(self.recent.edits or is_leaving or self._disk_index.filled("edits", self.partition))
 
@@ -128,7 +124,6 @@ class PartitionIndex:
 
     @property
     def watermarks(self) -> Watermarks:
-        """What retention has removed, according to the indexed frames."""
         return self.recent.watermarks
 
     def watermarks_at(self, frame: int) -> Watermarks:
@@ -139,7 +134,6 @@ class PartitionIndex:
 
     @property
     def size_bytes(self) -> int:
-        """The approximate memory usage in bytes."""
         return self.recent.size_bytes + (self.leaving.size_bytes if self.leaving is not None else 0)
 
     def take(self, frame: bytes) -> None:
@@ -147,14 +141,12 @@ class PartitionIndex:
         self.recent.take(frame, self.last_seq, self.trimmed)
 
     def leave(self) -> Recent:
-        """Start a flush: move `recent` to `leaving`, start a new `recent`, and return `leaving`."""
         assert self.leaving is None
         self.leaving = self.recent
         self.recent = self.leaving.successor()
         return self.leaving
 
     def left(self) -> None:
-        """Drop the in-memory entries in `leaving`, now that they have been flushed to disk."""
         self.leaving = None
 
     def _in_memory(self, session: str) -> list[IndexPart]:
@@ -187,10 +179,7 @@ class PartitionIndex:
         renew: Callable[[str, list[str], dict[str, list[Any]]], None] | None = None,
         has_time: Callable[[], bool] = lambda: True,
     ) -> list[Any]:
-        """Build the STATES response: the sessions' states in request order, at least one and up to about `bytes_max` bytes.
-
-        `renew` is `CallKeys.renew`.
-        """
+        """Return at least one of the states, in order, up to about `bytes_max`. `renew` is `CallKeys.renew`."""
         found: list[list[Any]] = []
         size = 0
         disk_index, partition, memories, has_folds = self._disk_index, self.partition, self.memories, self.has_folds
@@ -234,7 +223,6 @@ class PartitionIndex:
         return max(self._disk_index.stream(self.partition, stream), *(one.streams.get(stream, 0) for one in self.memories))
 
     def properties(self, session: str) -> Properties:
-        """Return the session's current properties."""
         return self._properties(self._disk_index.segments_with(self.partition, session), session)
 
     def _properties(self, segments: list[int], session: str) -> Properties:
@@ -338,10 +326,7 @@ class PartitionIndex:
         return self._stored.read(self.partition, session, location, read, is_part=is_part)
 
     def locations_from(self, session: str, seq: int, segments: list[int] | None = None) -> Iterator[RecordLocation]:
-        """Yield the locations of the session's runs, starting with the run that has `seq`.
-
-        A gap raises `DiskIndexDamaged`, unless it is trimmed.
-        """
+        """Yield the locations of the session's runs from that with `seq`. An untrimmed gap raises `DiskIndexDamaged`."""
         for location in self.entries_from(session, seq, segments):
             if location.messages:
                 if location.first_seq > seq and location.first_seq > self.trimmed(session):
@@ -380,10 +365,7 @@ class PartitionIndex:
         return entry.seq if entry is not None else 0
 
     def _in_force(self, session: str, first: int, count: int) -> dict[int, EditEntry]:
-        """Return the effective edit of each edited message among the `count` messages from seq `first` on.
-
-        Superseded edits do not slow the search.
-        """
+        """Return the effective edits of `count` messages from seq `first` on. Superseded edits do not slow the search."""
         found: dict[int, EditEntry] = {}
         before = first + count
         while before > first and (entry := self._edit_below(session, (before, 0, 0))) and entry.seq >= first:
@@ -403,7 +385,6 @@ class PartitionIndex:
         return found
 
     def edit_in_force(self, session: str, seq: int) -> EditEntry | None:
-        """Return a message's effective edit, or None if it has none."""
         return self._in_force(session, seq, 1).get(seq)
 
     def replacements(self, session: str, first: int, before: int) -> Iterator[RecordLocation]:
@@ -455,10 +436,7 @@ class PartitionIndex:
         return runs
 
     def edits_behind(self, after: tuple[str, int], above: int = 0, last: str = ABOVE_ALL_NAMES) -> list[tuple[str, EditEntry]]:
-        """Return the next page of edits in (session, revision) order, starting after the pair `after`.
-
-        Edits in frames up to index `above` may be left out.
-        """
+        """Return the edits that follow `after` in (session, revision) order. Those up to frame `above` may be left out."""
         found = self._disk_index.edits_behind(self.partition, above, after, last, EDITS_AT_ONCE)
         first, _ = after
         for memory in self.memories:
@@ -485,10 +463,7 @@ class PartitionIndex:
         return [found, after if len(entries) == EDITS_AT_ONCE else None]
 
     def erased(self, item: list[Any]) -> list[int]:
-        """Return the seqs of the erased messages in the record `item`, whose bodies must be removed.
-
-        If `item` is an edit of a trimmed message, that message counts as erased too.
-        """
+        """Return the seqs whose bodies must be removed from the record `item`. An edit of a trimmed message counts too."""
         session = item[SESSION]
         if item[KIND] != EDIT:
             if not self.has_edits:
@@ -534,7 +509,6 @@ class PartitionIndex:
             yield from (one.frame_index for one in self.replacements(session, 1, upto + 1))
 
     def revised_in_memory(self) -> list[str]:
-        """Return the sessions whose newest properties are not on disk yet."""
         return [name for memory in self.memories for name in memory.properties]
 
     # ------------------------------------------------------------------ lost frames
@@ -627,10 +601,7 @@ class PartitionIndex:
         return self.last_seq(session) + 1
 
     def gone(self) -> Callable[[int, list[Any]], bool]:
-        """Return a function that takes (frame index, record array) and tells whether all of the record's messages are trimmed.
-
-        The function may miss trims that are indexed after this call.
-        """
+        """Return a test of whether all messages of (frame index, record array) are trimmed. It may miss later trims."""
         floor_of = cache(self.watermarks.floor_of)
         removed = cache(self.removed)
 
@@ -644,7 +615,6 @@ class PartitionIndex:
         return is_gone
 
     def take_changes(self) -> list[TrimOrEdit]:
-        """Return and clear the trims and edits indexed since the last call."""
         changes = self.recent.changes
         self.recent.changes = []
         return changes

@@ -65,7 +65,6 @@ class RecentSessions:
         return position
 
     def add_senders(self, senders: list[str], origins: list[str]) -> range:
-        """Add senders, and return their positions."""
         self.senders += senders
         self.origins += origins
         self.size_bytes += SENDER_BYTES * len(senders) + len("".join(senders))
@@ -132,7 +131,6 @@ class RecentSessions:
         return self._key_column(session, SEQ_WORD, -most) if session in self.keys else []
 
     def key_matches(self, session: str, hashes: Iterable[int]) -> list[tuple[int, int]]:
-        """Return the hash and the seq of each of the session's keys that has one of these hashes."""
         if (packed := self.keys.get(session)) is None:
             return []
         if len(packed) < self._items_min * KEY_BYTES:

@@ -24,15 +24,11 @@ class DiskIndexDamaged(Exception):
 
 
 def crc_of(*values: Any) -> int:
-    """Return the CRC of a row with these values."""
     return crc32(repr(values).encode())
 
 
 def insert(database: sqlite3.Connection, verb: str, rows: Sequence[tuple[Any, ...]]) -> None:
-    """Write the rows with statements that begin with `verb`, such as `INSERT INTO trims`.
-
-    `executemany` would release the GIL for each row, and wait to get it back whenever another thread is busy.
-    """
+    """Write rows with a `verb` such as `INSERT INTO trims`. `executemany` would wait for the GIL after each row."""
     for first in range(0, len(rows), SLICE_ROWS):
         some = rows[first : first + SLICE_ROWS]
         values = ", ".join([f"(?{', ?' * (len(some[0]) - 1)})"] * len(some))
@@ -41,7 +37,6 @@ def insert(database: sqlite3.Connection, verb: str, rows: Sequence[tuple[Any, ..
 
 @contextlib.contextmanager
 def transaction(database: sqlite3.Connection) -> Iterator[None]:
-    """Run the block's statements as one transaction."""
     database.execute("BEGIN")
     try:
         yield
@@ -53,7 +48,6 @@ def transaction(database: sqlite3.Connection) -> Iterator[None]:
 
 
 def segments_in(database: sqlite3.Connection, table: str) -> Iterator[int]:
-    """Yield the ids of the segments that have rows in the table."""
     found = 0
     while found := database.execute(f"SELECT min(segment) FROM {table} WHERE segment > {found}").fetchone()[0]:
         yield found

@@ -23,10 +23,7 @@ from trilogue.wire import Among, Fact
 def list_names(
     index: PartitionIndex, among: Among, wanted: NameFilter | None, start: str, count: int, may_continue: MayContinue
 ) -> tuple[list[str], list[Any], str | None]:
-    """Build the NAMES response. It reads only the ranges of names that `wanted` can select, and no record.
-
-    It ends once `may_continue` refuses the number of examined names, even if it has found nothing.
-    """
+    """Build the NAMES response from the index alone. It ends, even empty, once `may_continue` refuses the names examined."""
     if among in (Among.KNOWN, Among.WITH_PROPERTIES):
         # A session that was created without messages may have no entries.
         others = index.names_between(start, ABOVE_ALL_NAMES) if among is Among.KNOWN else ()

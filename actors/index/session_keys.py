@@ -32,8 +32,6 @@ type _Located = Iterable[tuple[RecordLocation, list[int]]]
 
 
 class Entries(Protocol):
-    """What this module needs of a `PartitionIndex`."""
-
     partition: int
 
     @property
@@ -74,7 +72,6 @@ class SessionKeys:
         return self._find(session, segments, asked), False
 
     def is_newest(self, session: str, key: str, seq: int) -> bool:
-        """Return whether no message after this seq has used the key."""
         return not self._find(session, self._segments_with(session), [key], seq)
 
     def _find(self, session: str, segments: list[int], asked: list[str], after: int = 0) -> dict[str, KnownKey]:

@@ -1,6 +1,4 @@
 """A store's *journal*: its on-disk log, which holds the frames of all partitions in arrival order.
 
-``journal`` appends and reads, ``control_records`` defines the records besides frames, ``scan`` replays the log at startup,
-``summary`` and ``replay_batches`` speed up the replay, and ``compaction`` rewrites a segment without trimmed messages.
-``medium`` is the storage backend interface; ``media`` implements it for files and Redis. ``identity`` identifies the store.
+``journal`` appends and reads, ``scan`` replays the log at startup, and ``medium`` is the interface of the storage backends.
 """

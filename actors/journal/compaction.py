@@ -122,10 +122,7 @@ class Compaction:
         self._at = 0  # The size of the new segment so far.
 
     def write(self) -> Iterator[None]:
-        """Write the new segment next to the old one, in small steps.
-
-        Raises `Corrupt` (the new segment is damaged), `OSError` or `Unavailable`; the caller must then call `give_up`.
-        """
+        """Write the new segment in small steps. After `Corrupt`, `OSError` or `Unavailable`, the caller must `give_up`."""
         draft = self._draft = self._medium.draft(self.number)
         own, following = self._head_of(self.number), self._head_of(self.number + 1)
         # If the segment's HEAD record is lost, a placeholder is enough, because later segments repeat what it held.
@@ -208,7 +205,6 @@ class Compaction:
             yield None
 
     def _next_record(self, old: SegmentReader, offset: int) -> int:
-        """Return the offset of the next intact header that passes `_belongs`. Return the segment size if there is none."""
         headers = intact_headers(old, self._identity.log_id, offset)
         return next((at for at, header in headers if self._belongs(at, header)), old.size)
 
@@ -272,7 +268,6 @@ class Compaction:
             self._write_merged(partition)
 
     def _write_frame(self, partition: int, frame: bytes, is_fill: bool) -> int:
-        """Write a frame, and return its offset."""
         at = self._at
         if is_fill:
             self._write(self._encoded(FillRecord(partition, frame), at))

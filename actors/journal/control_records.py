@@ -64,10 +64,7 @@ class FrameFound(NamedTuple):
 
 
 class FramesFound(NamedTuple):
-    """A non-empty batch of chained frames that is replayed at once (``summary``, ``replay_batches``).
-
-    `committed_upto` is the highest `committed_upto` in the frames' headers.
-    """
+    """One or more chained frames that are replayed at once. `committed_upto` is the highest in their headers."""
 
     partition: int
     first: int
@@ -90,10 +87,7 @@ class FenceRecord(NamedTuple):
 
 
 class JoinRecord(NamedTuple):
-    """Records that the store joins a partition's replicas, starting at frame `first`. It also acts as a fence.
-
-    `intervals` are the ranges of earlier frames that the store keeps.
-    """
+    """A JOIN: the store is a replica from frame `first` on, and keeps the earlier frames in `intervals`."""
 
     partition: int
     epoch: int
@@ -270,7 +264,6 @@ def decode_control(header: Header, payload: bytes | memoryview, *, segment: int,
 
 
 def check_record_location(header: Header, *, segment: int, offset: int) -> None:
-    """Raise `ProtocolError` unless the record's embedded location is this segment and offset."""
     if (header.count, header.index) != (segment, offset):
         raise ProtocolError(f"a control record that belongs in segment {header.count} at byte {header.index}")
 

@@ -32,10 +32,7 @@ _FULL = frozenset({errno.ENOSPC, errno.EDQUOT})
 
 
 def try_lock(directory: Path, *, allow_tmpfs: bool = False) -> DirectoryLock:
-    """Create the directory if necessary, check that it is writable, and lock it without blocking.
-
-    Raises `DirectoryUnusable`, or `DirectoryInUse` with the id of the process that holds the lock.
-    """
+    """Create the directory, and lock it without waiting. Raises `DirectoryUnusable` or `DirectoryInUse`."""
     try:
         create_folder(directory)
         kind = filesystem_of(directory)

@@ -1,10 +1,8 @@
 """Appends to and reads from a store's log. Appended data is on disk when `append` returns.
 
-The log is a sequence of segments. One thread appends; any thread may read.
+One thread appends, and any thread may read. ``medium`` says what remains after a failed write.
 
 - Each `append` is one write and one sync to a single segment, which is enlarged if necessary.
-- After `JournalBroken`, nothing is written or retried.
-- After `JournalFull`, the segment ends where the last successful append ended.
 - Each segment starts with the fences in effect when it was created.
 - The store may have lost acknowledged data if the log is damaged, or if the backend reports a loss. The store's incarnation is
   then raised on disk before any truncation or append.
@@ -122,10 +120,7 @@ class Journal:
 
     @classmethod
     def create(cls, medium: Medium, identity: Identity) -> Journal:
-        """Create an empty log for a store that has an identity. The caller writes the identity once the log is complete.
-
-        Raises `JournalFull` or `JournalBroken`.
-        """
+        """Create an empty log. The caller writes its identity when it is complete. Raises `JournalFull` or `JournalBroken`."""
         head = _head(identity, 1, 0, ())
         medium.append(1, 0, [head], len(head))
         return cls(
@@ -137,12 +132,10 @@ class Journal:
 
     @property
     def incarnation(self) -> int:
-        """The store's incarnation number: 1 at first, and raised whenever acknowledged data may have been lost."""
         return self.identity.incarnation
 
     @property
     def directory(self) -> Path:
-        """The store's directory, for files that are derived from the log."""
         return self._medium.directory
 
     # ------------------------------------------------------------------ appending
@@ -222,10 +215,7 @@ class Journal:
         return buffers
 
     def _with(self, controls: Sequence[Record | IncarnationRaised | Gap]) -> tuple[dict[int, FenceRecord], dict[int, int]]:
-        """Return each partition's fence and latest JOIN number, as they will be once these control records are appended.
-
-        A fence or JOIN that is older than the current one is a bug, and raises an error.
-        """
+        """Return each partition's fence and JOIN number after these records. An outdated fence or JOIN is a bug, and raises."""
         in_force = dict(self._fences)
         joins = dict(self._joins)
         for record in controls:
@@ -288,10 +278,7 @@ class Journal:
     # ------------------------------------------------------------------ reading
 
     def read(self, position: Position) -> bytes:
-        """Read and verify the frame at `position` (from `append` or a replay). The frame may be compacted. Thread-safe.
-
-        Raises `Corrupt` if the bytes differ from what was stored, or `Unavailable` if the backend is unreachable.
-        """
+        """Read and verify a frame, which may be compacted, in any thread. Raises `Corrupt` or `Unavailable`."""
         return self.read_row([position])[0]
 
     def read_row(self, positions: Sequence[Position]) -> list[bytes]:
@@ -313,10 +300,7 @@ class Journal:
         return frames
 
     def read_part(self, position: Position, offset: int, size: int, crc: int) -> bytes:
-        """Read `size` bytes at `offset` within the frame at `position`, and verify them against `crc`.
-
-        Thread-safe. Raises the same errors as `read`.
-        """
+        """Like `read`, for `size` bytes at `offset` within the frame, which must have this `crc`."""
         require(offset + size <= position.size, "a part lies inside its frame")
         data = self._read_part(position.segment, position.offset + offset, size)
         if crc32(data) != crc:
@@ -324,10 +308,7 @@ class Journal:
         return data
 
     def check_frame(self, position: Position, key: FrameKey) -> None:
-        """Read the frame at `position`, bypassing any cache. Raise `Corrupt` unless it matches `key`.
-
-        Thread-safe. Does nothing if the backend is unreachable.
-        """
+        """Raise `Corrupt` unless the frame on the disk matches `key`. Thread-safe. An unreachable backend passes."""
         with contextlib.suppress(Unavailable):
             data = self._medium.read(*position, cached=False)
             if problem := _difference(data, position, key):
@@ -395,7 +376,6 @@ class Journal:
         }
 
     def close(self) -> None:
-        """Close the backend. All appended data is already on disk. Idempotent."""
         self._closed = True
         self._medium.close()
 
@@ -414,7 +394,6 @@ def _begin(medium: Medium, identity: Identity, numbers: Sequence[int]) -> Identi
 
 
 def _releases_among(entries: Sequence[Copied]) -> dict[int, int]:
-    """Return the index of each partition's last release in `entries`."""
     return {one.partition: index for index, one in enumerate(entries) if isinstance(one, JoinRecord) and one.is_release}
 
 

@@ -52,10 +52,7 @@ class JournalFull(Exception):
 
 class Source(Protocol):
     def sync(self, segment: int) -> int:
-        """Make subsequent reads bypass stale caches, and return the segment's size in bytes.
-
-        Raises `Corrupt` (the segment is missing), `JournalBroken` or `Unavailable`.
-        """
+        """Drop stale caches, and return the segment's size in bytes. Raises `Corrupt`, `JournalBroken` or `Unavailable`."""
 
     def read(self, segment: int, offset: int, size: int, *, cached: bool = True) -> bytes:
         """Read exactly `size` bytes. Raises `Corrupt` if they are missing, or `Unavailable` if the backend is unreachable."""
@@ -120,10 +117,7 @@ class Medium(Source, Protocol):
         """Prepare to append to the last segment at offset `end`. With `cut`, truncate the segment there."""
 
     def append(self, segment: int, offset: int, buffers: Sequence[Buffer], total: int, following: int = 0) -> None:
-        """Write `total` bytes at `offset`, the end of the log, and sync them.
-
-        If `offset` is 0, a new segment is created atomically, with room for `following` more bytes.
-        """
+        """Write and sync `total` bytes at the log's end. Offset 0 atomically adds a segment with room for `following` more."""
 
     def draft(self, segment: int) -> SegmentDraft:
         """Start writing a new version of a closed segment. Raises `OSError`."""

@@ -28,12 +28,9 @@ record's header is intact, the scan resumes after that record. Otherwise it resu
 its location. A control record belongs there if it embeds that location. A frame belongs there if it continues its partition's
 chain, has a higher index or epoch than the chain, or is known to be missing.
 
-Data in another format is not treated as damage. A newer format raises `NewerFormat`, and an older one raises
-`DirectoryUnusable`.
+Data in another format is no damage: a newer format raises `NewerFormat`, and an older one `DirectoryUnusable`.
 
-A closed segment may be replayed from its summary (``summary``). The segment's records were verified when the summary was built,
-and later damage is detected by reads and by the store's background check (``store.scrubber``). The last segment is always read
-in full.
+A closed segment may be replayed from its ``summary``. The last segment is always read in full.
 """
 
 import contextlib
@@ -85,8 +82,6 @@ _NONE = memoryview(b"")  # Placeholder payload for a frame that was not read.
 
 
 class Damage(NamedTuple):
-    """An unreadable byte range of a segment. `what` describes the damage."""
-
     segment: int
     start: int
     end: int
@@ -111,8 +106,7 @@ class _UnreadableRecord(Exception):
 
 @dataclass(frozen=True, slots=True)
 class JournalTail:
-    """The end of the records in the last segment. `torn` is the reason to truncate at `offset`, or "" if the end is clean.
-    `closed` is True if the next append must start a new segment."""
+    """Where the last segment's records end. `torn` says why to truncate there. If it is `closed`, appends need a new one."""
 
     segment: int
     offset: int
@@ -155,10 +149,7 @@ class Scanner:
     _is_closed: bool = False  # True if the last record was CLOSED, so another segment must follow.
 
     def run(self, numbers: Sequence[int]) -> JournalTail:
-        """Replay the segments and return the end of the log.
-
-        Raises `NewerFormat`, `DirectoryUnusable` (older format), or `JournalBroken` (a segment cannot be synced).
-        """
+        """Replay the segments, and return the log's end. Raises `NewerFormat`, `DirectoryUnusable` or `JournalBroken`."""
         if not numbers:
             self._lose(1, 0, 0, "all segments are missing")
             return JournalTail(0, 0, closed=True)
@@ -228,8 +219,7 @@ class Scanner:
 
     @staticmethod
     def _end_of(head: HeadRecord | None, following: HeadRecord | None) -> int:
-        """Return the offset at which a closed segment's records end, or 0 if unknown. A compacted segment has the offset in its
-        own HEAD record. Otherwise it is in the next segment's HEAD record."""
+        """Return where a closed segment's records end, or 0. Its own HEAD has that if it is compacted, and else the next."""
         if head is not None and head.original_bytes:
             return head.end if not head.wrong_end else 0
         return following.previous_bytes if following is not None else 0
@@ -275,8 +265,7 @@ class Scanner:
         self.older_bytes += summary.end
 
     def _walk(self, segment: _Segment, end: int, *, last: bool) -> tuple[int, str]:
-        """Replay the readable records up to `end`. Return their end offset, and a description of any torn write (or ""). Only
-        the `last` segment can end in a torn write."""
+        """Replay the readable records up to `end`. Return their end, and for the `last` segment any torn write's text."""
         file = segment.file
         assert file is not None
         offset = 0 if segment.head is not None else self._next_record(file, _UnreadableRecord(0, ""), end)
@@ -307,7 +296,6 @@ class Scanner:
     # ------------------------------------------------------------------ damage
 
     def _lose(self, segment: int, start: int, end: int, what: str) -> None:
-        """Record damage that may have destroyed any kind of record."""
         self.damage.append(Damage(segment, start, end, what))
         self.lost = self.lost or f"segment {segment} of {self.medium.name} is damaged at byte {start}: {what}"
         self._allow_chain_break()
@@ -439,7 +427,6 @@ class Scanner:
                 raise _UnreadableRecord(offset, "a HEAD record inside a segment", header)
 
     def _take_frame(self, offset: int, header: Header, position: Position, payload: memoryview | None) -> None:
-        """Replay a frame of a partition's chain. `payload` is None if it is unreadable."""
         state = self._partition(header.partition)
         partition = header.partition
         index = header.first

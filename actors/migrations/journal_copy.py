@@ -55,10 +55,7 @@ class _Fingerprint:
 
 
 class JournalCopy:
-    """A new journal on `medium`. Call `add` for each entry in order, then `verify`. The caller writes the identity.
-
-    Both raise `JournalFull` or `JournalBroken`.
-    """
+    """A new journal: `add` each entry, `verify`, and then write the identity. Raises `JournalFull` or `JournalBroken`."""
 
     def __init__(self, medium: Medium, identity: Identity) -> None:
         self._medium = medium

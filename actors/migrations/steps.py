@@ -6,8 +6,6 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True, slots=True)
 class MigrationStep[Action]:
-    """`apply` converts data of format `source` to the higher format `target`."""
-
     source: int
     target: int
     apply: Action

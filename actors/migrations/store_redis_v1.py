@@ -185,7 +185,6 @@ def _read_witness(store: StoreLocation, identity: Identity) -> tuple[int, list[t
 
 
 def read_identity(store: StoreLocation) -> bytes | None:
-    """Return the encoded identity on the server, if there is one. Raises `ServerUnusable`."""
     with contextlib.closing(_Connections(store)) as connections:
         encoded: bytes | None = connections.request(connections.key, "HGET", connections.key, "identity")
         return encoded
@@ -210,7 +209,6 @@ def check_space(store: StoreLocation, identity: Identity) -> None:
 
 
 def _discard_segments(connections: _Connections, identity: Identity) -> None:
-    """Empty the segments that an interrupted migration has left."""
     key = connections.key
     if count := int(connections.request(key, "HGET", key, "segments") or 0):
         for number in range(1, count + 1):

@@ -142,10 +142,7 @@ class ByteStream:
 
 
 def _enable_keepalive(raw: socket.socket, silent_ms: int) -> None:
-    """Make the kernel close the connection when the peer's machine stops responding.
-
-    A busy peer process does not trigger this, because its kernel still responds. Outside Linux, detection takes minutes.
-    """
+    """Have the kernel close the connection if the peer's machine is silent, not just busy. That is slow outside Linux."""
     if sys.platform != "linux":
         return
     raw.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
@@ -167,7 +164,6 @@ class FrameWriter:
         self._write: Callable[[bytes], object] | None = None
 
     def start(self, write: Callable[[bytes], object]) -> None:
-        """Pass all further bytes to `write`."""
         self._write = write
 
     def stop(self) -> None:

@@ -65,8 +65,6 @@ class Principal(NamedTuple):
 
 
 class ConnectionAcceptor(Protocol):
-    """The methods of `Server` that are called by the connections it has accepted."""
-
     counts: Counts
 
     def accepted(self, connection: Connection) -> None: ...
@@ -143,7 +141,6 @@ class Connection(asyncio.BufferedProtocol):
 
     @property
     def machine(self) -> str:
-        """The peer's host, which identifies its machine. IPv6 hosts have no brackets, as in Ray."""
         return self.peer.rpartition(":")[0].strip("[]")
 
     @property
@@ -152,12 +149,10 @@ class Connection(asyncio.BufferedProtocol):
 
     @property
     def rights(self) -> Rights | None:
-        """The rights of the peer's token, or None if unrestricted."""
         return self._authentication.handshake.rights
 
     @property
     def has_more_input(self) -> bool:
-        """Whether further bytes have arrived together with the message that is being handled."""
         return self._writer.batches_responses
 
     @property
@@ -194,7 +189,6 @@ class Connection(asyncio.BufferedProtocol):
         self._counts.refusals[code.name] += 1
 
     async def drained(self) -> None:
-        """Wait until the socket is writable again or the connection is closed."""
         while not self.writable and not self.closed:
             if self._drained is None:
                 self._drained = self._loop.create_future()
@@ -397,7 +391,6 @@ class Connection(asyncio.BufferedProtocol):
             self._on_message(self, message)
 
     def fail(self, error: TrilogueError) -> None:
-        """Close the connection because of the peer's error."""
         # The connecting side does not log a refusal, because its caller gets the error.
         if self._acceptor is not None or isinstance(error, ProtocolError):
             logger.warning("connection with %s ended: %s", self.peer, error)

@@ -31,10 +31,7 @@ async def connect(
     on_closed: OnClosed = _ignore,
     limits: Limits = DEFAULT_LIMITS,
 ) -> Connection:
-    """Connect to `address` and complete the handshake. Raises `Unavailable`, `NotAuthorized` or `ProtocolError`.
-
-    `on_closed` is called once for each connection that this function returns, and never for a failed attempt.
-    """
+    """Connect and authenticate. Raises `Unavailable`, `NotAuthorized` or `ProtocolError`, and then never calls `on_closed`."""
     trust = Trust.of(trust)
     *newer, oldest = trust.tokens() or [""]
     for token in newer:

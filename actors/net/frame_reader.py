@@ -62,8 +62,6 @@ def read_buffers() -> ReadBuffers:
 
 
 class Receiver(Protocol):
-    """The part of `Connection` that its reader uses."""
-
     peer: str
     closed: bool
     writable: bool

@@ -46,7 +46,6 @@ class PendingRequests:
         return None if future.done() else future
 
     def fail_all(self, text: str) -> None:
-        """Fail every request, because the connection has closed."""
         self._late.stop()
         for future, _, _, _ in self.waiting.values():
             if not future.done():

@@ -44,10 +44,7 @@ _contexts: dict[tuple[str, bool, bool], tuple[list[object], tuple[ssl.SSLContext
 
 
 class Tls:
-    """One side of a TLS connection. `write` sends bytes to the socket. Raises `NotAuthorized` if the files are unusable.
-
-    `directory` is empty if the token takes the place of certificates.
-    """
+    """One side of a TLS connection, which sends through `write`. Raises `NotAuthorized` if a `directory` has unusable files."""
 
     def __init__(
         self, directory: str, write: Callable[[bytes], object], preamble: bytes = b"", *, accepts: bool, mutual: bool = False
@@ -159,7 +156,6 @@ class Tls:
 
 
 def check_actors_files(directory: str, mutual: bool) -> None:
-    """Raise `NotAuthorized` unless two actors using this directory can complete a TLS handshake."""
     _load(Path(directory), True, mutual)
     there, back = list[bytes](), list[bytes]()
     acceptor = Tls(directory, back.append, accepts=True, mutual=mutual)

@@ -55,11 +55,9 @@ class Trust:
 
     @classmethod
     def of(cls, trust: Trust | str) -> Trust:
-        """Return `trust` unchanged, or wrap a string of tokens in a `Trust` without TLS."""
         return cls(trust) if isinstance(trust, str) else trust
 
     def tokens(self) -> list[str]:
-        """Return the currently valid tokens, newest first."""
         if self.token_file:
             with contextlib.suppress(NotAuthorized):
                 self.token = read_token(self.token_file)
@@ -81,7 +79,6 @@ class Trust:
 
 
 def read_token(path: str | Path) -> str:
-    """Return the contents of a token file. Raises `NotAuthorized`."""
     try:
         text = read_text(path).strip()
         why = "it is empty"

@@ -152,7 +152,6 @@ def stream_id_of(secret: str) -> str:
 
 
 def is_streamed(sender_id: str) -> bool:
-    """Return whether this sender id, or this origin of a batch, ends with the id of a stream."""
     return sender_id.startswith(STREAMED, -OUTBOX_ID_HEX_DIGITS)
 
 

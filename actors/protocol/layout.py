@@ -32,7 +32,6 @@ class Layout(NamedTuple):
 
     @property
     def fields(self) -> dict[str, int]:
-        """The fields of a WHERE response that describe this layout."""
         return self._asdict() if self.generation else {"partitions": self.partitions}
 
     def log_of(self, session: str) -> int:
@@ -83,7 +82,6 @@ class Layouts(NamedTuple):
 
     @property
     def is_copying(self) -> bool:
-        """Whether children are being filled while their parents serve."""
         return self.beside is not None and self.beside > self.serving
 
     @property
@@ -113,7 +111,6 @@ class Layouts(NamedTuple):
         return Layouts(self.step + 1, self.serving, Layout(partitions, generation), generation, voter_set)
 
     def switched(self) -> Layouts:
-        """Return the layouts in which the children serve."""
         require(self.is_copying, "only children that are copying can begin to serve")
         assert self.beside is not None
         return self._replace(step=self.step + 1, serving=self.beside, beside=self.serving)

@@ -39,10 +39,7 @@ class Message(NamedTuple):
 
 
 class WithHeaders:
-    """Gives a named tuple the attribute `headers`.
-
-    Only messages with headers use this mixin, so it adds no overhead to other messages.
-    """
+    """Gives a named tuple the attribute `headers`. Messages without headers lack this mixin, and so its overhead."""
 
     packed_headers = b""
 

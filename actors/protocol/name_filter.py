@@ -21,7 +21,6 @@ _LITERAL_START: Final = re.compile(r"(?:[^*?\[]|\[[^!]\])*")
 _ESCAPED: Final = re.compile(r"\[(.)\]", re.DOTALL)
 
 type NameRange = tuple[str, str]
-"""The names from the first string up to, but excluding, the second."""
 
 
 class NameFilter(NamedTuple):
@@ -32,7 +31,6 @@ class NameFilter(NamedTuple):
     readable: tuple[str, ...] | None = None
 
     def predicate(self) -> Callable[[str], object]:
-        """Return a function that tests whether a name from `ranges` is selected."""
         matches = matcher((self.pattern,))
         if self.readable is None:
             return matches

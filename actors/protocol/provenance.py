@@ -64,10 +64,7 @@ def form_of_message(message: Message) -> BodyForm:
 
 
 def imported_id_of(form: BodyForm, body: bytes, packed_headers: bytes = b"") -> str:
-    """Return the outbox id under which a new message reads as this body does with this form.
-
-    That is `IMPORTED_ID` or `IMPORTED_TEXT_ID` wherever one of them reads the same.
-    """
+    """Return the outbox id under which a new message reads like this body, preferably `IMPORTED_ID` or `IMPORTED_TEXT_ID`."""
     text = body.decode(errors="replace") if form else ""
     if (values := values_of(text, BodyForm.UNKNOWN)) is None:
         return ids.IMPORTED_ID

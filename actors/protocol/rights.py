@@ -219,11 +219,9 @@ class Budget:
             self._work_upto_s = max(self._work_upto_s, now_s) + work_s / self._time_share
 
     def wait_s(self, now_s: float) -> float:
-        """Return the seconds until the principal's next message may be read, or 0 if it may be read now."""
         return max(0.0, self.owed_s(now_s) - self._burst_s)
 
     def owed_s(self, now_s: float) -> float:
-        """Return the seconds until the principal's budget is fully replenished."""
         return max(0.0, max(self._requests_upto_s, self._bytes_upto_s, self._work_upto_s) - now_s)
 
 

@@ -2,8 +2,7 @@
 
 It executes the effects of ``protocol.register.proposal``, and discovers, creates and changes the voter set (`VoterSet`).
 
-- Each round of a proposal is sent to all acceptors (voting stores) at once. The proposal continues as soon as a majority has
-  responded, and never waits for a disconnected acceptor.
+- A round goes to all acceptors at once, and continues with a majority's responses. It never waits for a disconnected one.
 - A failed round is retried after a random delay (``backoff``) until the caller's timeout. `Unavailable` then lists the missing
   stores and warns that the change may have been applied.
 - *Founders.* The voters of voter set 1 are the *founders*. That set is created only if no founder, and no other store that
@@ -15,8 +14,6 @@ It executes the effects of ``protocol.register.proposal``, and discovers, create
 - *Changes.* Changing the voter set takes four steps. First, all of the register's keys are migrated to the current set. Then
   the next set is decided, its acceptors are notified, and the keys are migrated to it. Another process can finish an
   interrupted change.
-- *Rescues.* A majority decides each new voter set, except in a rescue (``register.votes``). The rescue writes each key with
-  `restore`.
 """
 
 import asyncio
@@ -80,8 +77,7 @@ class RegisterClient:
         *,
         others: Callable[[], Iterable[str]] = tuple,
     ) -> None:
-        """`founders` are the stores of the first voter set (`founders_of`). `others` returns further stores to ask for the
-        current voter set. Create a new client after each process start, so that no ballot number is used twice."""
+        """`others` returns further stores to ask for the voter set. Each process needs its own client, for fresh ballots."""
         require(founders, "a register has founders")
         self.births: dict[str, int] = {}  # For each key that was added later, the voter set under which it was born.
         self._founders = tuple(founders)
@@ -365,10 +361,7 @@ class RegisterClient:
         return await self._until_done(once)
 
     async def _announce(self, present: VoterSet, chosen: VoterSet) -> None:
-        """Announce the voter set `chosen` to the old and new voters, until a majority of the new voters confirm it.
-
-        The remaining voters get it with their next request (*unknown sets*).
-        """
+        """Announce `chosen` to the old and new voters, until most new ones confirm. The others are left to *unknown sets*."""
         names = list(dict.fromkeys([*chosen.acceptors, *present.acceptors]))
 
         async def once() -> None:

@@ -9,9 +9,8 @@ has its own `PartitionWriter`.
 - A writer sends each replica a heartbeat every `writer_ping_ms`, or `writer_rest_ping_ms` when idle. A store responds only to
   report another writer or corrupt frames. The writer backfills corrupt frames from other stores. The stores that are not
   replicas get heartbeats in turn (``timing.failure_detector``).
-- The attempt gets a `WriterTickEvent` every `tick_ms`. While the log is idle, ticks are rarer: one comes with each heartbeat,
-  and one just before any other event. Ticks count only the time that this process ran, so a writer that was suspended or busy
-  does not blame the delay on its stores (``protocol.timing.failure_detector``).
+- The attempt gets a `WriterTickEvent` every `tick_ms`. While the log is idle, one comes with each heartbeat, and one just
+  before any other event. Ticks count only `AwakeTime`, so a writer does not blame its own pauses on its stores.
 - At most `reads_at_once_max` reads are in flight, so that a store's queue stays short. A long queue would make every read
   overdue, and repeat it on every store. A store whose read was overtaken is asked last for the next `request_timeout_ms`.
 """
@@ -139,11 +138,9 @@ class ReplicatedLog:
         self._register.learn(voter_set)
 
     def learn_layouts(self, layouts: Layouts) -> None:
-        """Learn which logs are new, so that their records can be created in the register."""
         self._register.births = births_of(layouts)
 
     def learn_zones(self, zones: dict[str, str]) -> None:
-        """Learn the stores' zones, for the choice of replacements."""
         self._zones = zones
         self.change(self._config)
 
@@ -240,17 +237,14 @@ class ReplicatedLog:
 
     @property
     def move(self) -> list[str]:
-        """The names of the source and the target of the move under way. The list is empty if there is none."""
         return [store.name for store in self._log.move or ()] if self._log is not None else []
 
     @property
     def spares(self) -> list[str]:
-        """The names of the stores that could replace a replica."""
         return self._log.spares if self._log is not None else []
 
     @property
     def problems(self) -> dict[str, str]:
-        """A description of each store's current problem, by store name."""
         names = {member.key: member.name for member in self._links.members}
         problems = self._log.problems if self._log is not None else {}
         return {names.get(key, key): text for key, text in problems.items()}
@@ -272,7 +266,6 @@ class ReplicatedLog:
         return [connection.peer for connection in self._links.by_key.values()]
 
     def propose(self, payload: bytes, count: int) -> None:
-        """Make `payload` the next frame and send it to every replica."""
         log = self._log
         assert log is not None
         if self._resting is not None:
@@ -338,8 +331,7 @@ class ReplicatedLog:
             asked.remove(key)
 
     async def confirm_epoch(self) -> None:
-        """Ask the stores to confirm that this writer is still current, and raise `Unavailable` if they do not. Success means
-        that no newer writer had committed a frame when this method was called."""
+        """Raise `Unavailable` unless the stores confirm that no newer writer had committed a frame when this was called."""
         links = self._links.by_key
         epoch = self.epoch
         keys = self._log.confirmers if self._log is not None else []
@@ -351,10 +343,7 @@ class ReplicatedLog:
             raise Unavailable(f"the stores do not confirm the writer of partition {self.partition}")
 
     async def has_no_successor(self) -> bool:
-        """Return True if no newer writer had committed a frame when this method was called, and False if that is uncertain.
-
-        Unlike `confirm_epoch`, it also succeeds while a replica is lost or full, because it can ask the register instead.
-        """
+        """Like `confirm_epoch`, but return False if unsure. It can ask the register, so a replica may be lost or full."""
         try:
             await first_response((self.confirm_epoch, self._confirm_record), self._limits.hedge_ms / 1000)
         except Unavailable, Refused:
@@ -415,7 +404,6 @@ class ReplicatedLog:
     # ------------------------------------------------------------------ the attempt
 
     def reached(self, step: str) -> None:
-        """Record when a step of the takeover completed, for status output and benchmarks."""
         self.took_ms.setdefault(step, round((time.monotonic() - self._ordered) * 1000, 1))
 
     def _feed(self, event: Any) -> None:
@@ -429,12 +417,10 @@ class ReplicatedLog:
         return attempt is self._attempt
 
     def answered(self, attempt: PartitionWriter, event: Any) -> None:
-        """Pass a response to the `PartitionWriter` that requested it, unless that writer is no longer active."""
         if attempt is self._attempt:
             self._run(attempt, attempt.handle(event))
 
     def waits(self, reason: str) -> None:
-        """Report to the SessionActor why a request is blocked."""
         self._owner.log_waits(reason)
 
     def _run(self, attempt: PartitionWriter, effects: list[Any]) -> None:
@@ -535,8 +521,7 @@ class ReplicatedLog:
         self._all_warm_until_s = time.monotonic() + seconds
 
     def _warm_stores(self, log: LogWriter) -> list[str]:
-        """Return the stores that must keep their index up to date, so that the next writer can query them without delay. Stores
-        on two machines are chosen, because one machine may be lost together with this writer."""
+        """Return the stores that keep an index for the next writer: on two machines, as one may be lost with this writer."""
         if time.monotonic() < self._all_warm_until_s:
             return [*log.whole]
         links = self._links.by_key

@@ -27,8 +27,6 @@ from trilogue.actors.runtime.process import spawn
 
 
 class StoreLinks:
-    """Maintains one connection to each reachable store passed to `connect_to`."""
-
     def __init__(
         self,
         config: SessionConfig,
@@ -156,12 +154,7 @@ async def _route(store: Connection) -> dict[str, Any]:
 
 
 async def read_clocks(stores: Iterable[Connection], limits: Limits) -> ClockReading:
-    """Return the median of the stores' clocks (``protocol.timing.log_clock``).
-
-    It waits until a majority of the stores have responded, but for at most `hedge_ms`.
-
-    Raises `Unavailable` if no store responds in time.
-    """
+    """Return the median clock of a majority, or of those that respond within `hedge_ms`. Raises `Unavailable` if none does."""
     asks = [partial(_offset, store) for store in stores]
     offsets = await responses_within(asks, limits.hedge_ms / 1000, enough=len(asks) // 2 + 1)
     if not offsets:

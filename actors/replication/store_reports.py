@@ -39,8 +39,6 @@ DISK_REPORT_WAIT_MS: Final = 3_000
 
 
 class BacklogReport(NamedTuple):
-    """A response to BACKLOG (``store.pacing``)."""
-
     is_behind: bool = False
     is_sweep_due: bool = False
 
@@ -63,12 +61,10 @@ class SpaceWatch:
         self._has_asked_all = False
 
     def follow(self, log: LogWriter) -> None:
-        """Take note of the log's current replicas, in the next event loop iteration."""
         self._log = log
         asyncio.get_running_loop().call_soon(self.review)
 
     def connected(self, store: str) -> None:
-        """Subscribe to the reports of a store that has just connected."""
         spawn(self._ask(store, self._links.by_key[store]), "a store's report of its space")
 
     def lost(self, store: str) -> None:
@@ -131,8 +127,6 @@ class SpaceWatch:
 
 
 class DiskWatch:
-    """Watches the disks for `log`. It calls `notify` whenever the set of stores to avoid changes."""
-
     def __init__(self, log: LogWriter, links: StoreLinks, notify: Callable[[SlowDisksEvent], None]) -> None:
         self._log = log
         self._links = links
@@ -148,7 +142,6 @@ class DiskWatch:
             await asyncio.sleep(SAMPLE_S)
 
     async def look(self) -> None:
-        """Collect one round of reports."""
         log = self._log
         disks = self._disks
         keys = {store.name: store.key for store in self._links.members}

@@ -42,8 +42,7 @@ logger = logging.getLogger(__name__)
 
 COPY_REST_S_MAX = 0.1
 SMALL_FRAMES_FACTOR = 4
-"""When frames are small, the backfill batch size `fill_frames_max` is multiplied by this factor. Larger batches are faster,
-because each batch costs two round trips and a sync."""
+"""Multiplies `fill_frames_max` for small frames, because each batch costs two round trips and a sync."""
 
 
 class WriterIdentity(NamedTuple):
@@ -68,8 +67,6 @@ class RequestsOwner(Protocol):
 
 
 class StoreRequests:
-    """Sends the store and register requests of one `PartitionWriter`, which is one attempt to own a partition."""
-
     def __init__(
         self, order: WriterIdentity, limits: Limits, links: StoreLinks, register: RegisterClient, owner: RequestsOwner
     ) -> None:
@@ -182,10 +179,7 @@ class StoreRequests:
         self._notify(writer_events.BackfillDoneEvent(order.number, order.store, base))
 
     async def refill(self, store: str, first: int, sources: Iterable[str]) -> int:
-        """Copy the store's missing frames from `first` on, and return the index from which its log is complete.
-
-        Stops at a frame that no store can currently supply. Raises an error if the store is lost.
-        """
+        """Backfill from `first` on, as far as any store can supply, and return the new base. Raises if the store is lost."""
         partition = self._order.partition
         target = self._links.by_key[store]
         fetched: dict[tuple[int, int], bytes] = {}
@@ -236,8 +230,7 @@ class StoreRequests:
     async def _fetch(
         self, index: int, crc: int, first: int, sources: Iterable[str], fetched: dict[tuple[int, int], bytes], are_small: bool
     ) -> bytes | None:
-        """Return the frame with this CRC, or a span around it, from the first store that has one, or None. The frames just
-        before it are fetched too, and are put in `fetched`."""
+        """Return the frame with this CRC, or a span around it, from any store, or None. Its predecessors go into `fetched`."""
         usual = self._limits.fill_frames_max
         # The wanted frame is the last of the requested range, and a fetch stops at the first frame that the store lacks. So
         # each retry requests a shorter range.

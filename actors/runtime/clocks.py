@@ -26,7 +26,6 @@ def use_clock(now_us: Callable[[], int]) -> None:
 
 
 def wall_us() -> int:
-    """Return the wall-clock time in µs. It may jump or be wrong."""
     return time.time_ns() // 1000 if _thread.now_us is None else _thread.now_us()
 
 

@@ -24,7 +24,6 @@ from trilogue.actors.runtime.forks import keep_loop_from_children
 
 
 def are_threads_green() -> bool:
-    """Return whether gevent has patched `threading`. This never imports gevent."""
     monkey = sys.modules.get("gevent.monkey")
     return monkey is not None and bool(monkey.is_module_patched("threading"))
 
@@ -65,7 +64,6 @@ class _AsyncioState:
 
 
 def _swap_task(loop: asyncio.AbstractEventLoop | None, task: object) -> object:
-    """Set the thread's current task, and return the previous one."""
     tasks: Any = asyncio.tasks
     return tasks._swap_current_task(loop, task) if loop is not None else None
 

@@ -29,7 +29,6 @@ class LoopThread:
         return self._thread.ident or 0
 
     def responds_within(self, timeout_s: float | None) -> bool:
-        """Return whether the loop runs a callback within this time."""
         responded = threading.Event()
         self.loop.call_soon_threadsafe(responded.set)
         return responded.wait(timeout_s)
@@ -68,7 +67,6 @@ async def end_other_tasks() -> None:
 
 
 def run_inline[T](loop: asyncio.AbstractEventLoop, function: Callable[..., T], *arguments: Any) -> asyncio.Future[T]:
-    """Like `loop.run_in_executor`, but run the function in the loop's own thread."""
     future: asyncio.Future[T] = loop.create_future()
 
     def run() -> None:

@@ -15,10 +15,7 @@ from trilogue.actors.runtime.private_files import create_file, make_private
 
 
 class FileKind(NamedTuple):
-    """A kind of SQLite file. `settings` are connection pragmas, and `schema` holds the statements that create the tables.
-
-    The journal mode is set to WAL unless `keeps_journal_mode` is true.
-    """
+    """`settings` are pragmas, and `schema` creates the tables. The file is in WAL mode unless it `keeps_journal_mode`."""
 
     application_id: int
     format: int

@@ -12,10 +12,7 @@ from trilogue.actors.protocol.errors import TrilogueError
 async def for_each[Item](
     items: Iterable[Item], work: Callable[[Item], Awaitable[object]], at_once_max: int, *, ends_at_error: bool = True
 ) -> None:
-    """Await `work` for each item, several at a time, and leave no task running.
-
-    The first error cancels the other work. Without `ends_at_error`, it is raised when the other tasks have finished.
-    """
+    """Await `work` for each item, several at a time. An error cancels the others, or without `ends_at_error` waits for them."""
     remaining = iter(items)
 
     async def work_on_some() -> None:
@@ -83,10 +80,7 @@ class Tasks:
         return task
 
     async def share[Result](self, name: str, work: Callable[[], Coroutine[Any, Any, Result]]) -> Result:
-        """Run `work()` and return its result, or join the running task of the same `name` if there is one.
-
-        Cancelling a waiter does not cancel the task. After `end`, raises the error that was passed to `end`.
-        """
+        """Run `work()`, or join the running task of this `name`, which no waiter can cancel. After `end`, raise its error."""
         if self._end is not None:
             raise self._end
         task = self._shared.get(name)
@@ -131,7 +125,6 @@ class Timer:
         self._handle: asyncio.TimerHandle | None = None
 
     def at(self, when: float) -> None:
-        """Fire at `when` (event loop time), unless the timer is already set to an earlier time."""
         if self._handle is None or when < self._when:
             self.stop()
             self._when = when
@@ -139,11 +132,9 @@ class Timer:
             self.is_set = True
 
     def after(self, seconds: float) -> None:
-        """Fire in `seconds`, unless the timer is already set to an earlier time."""
         self.at(asyncio.get_running_loop().time() + seconds)
 
     def stop(self) -> None:
-        """Cancel the timer. It can be set again."""
         if self._handle is not None:
             self._handle.cancel()
             self._handle = None

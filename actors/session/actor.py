@@ -249,7 +249,6 @@ class SessionActor:
         self.log_waits(SPARE)
 
     def log_waits(self, reason: str) -> None:
-        """Tell all clients why acks are blocked. An empty `reason` tells them that acks have resumed."""
         services = self._services
         if services is None and not reason:
             reason = DIVIDED if self._successors else COPYING if self._is_copying else self._waiting_text
@@ -268,7 +267,6 @@ class SessionActor:
             self._schedule_idle()
 
     def log_space_changed(self) -> None:
-        """Tell all clients that a full replica or a move stops new messages, or no longer does."""
         if self._services is not None:
             for connection in self._server.connections:
                 self._greet(connection)

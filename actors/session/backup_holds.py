@@ -17,14 +17,11 @@ from trilogue.actors.session.open_partition import OpenPartition
 
 
 class BackupHolds:
-    """The holds on one partition. Each connection has at most one."""
-
     def __init__(self, partition: OpenPartition) -> None:
         self._partition = partition
         self._leases: dict[Connection, asyncio.TimerHandle] = {}
 
     def hold(self, connection: Connection, request: wire.Hold) -> None:
-        """Serve HOLD. Repeating it does not extend the lease."""
         partition = self._partition
         partition.check_number(request.partition)
         if connection not in self._leases:

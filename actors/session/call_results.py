@@ -173,7 +173,6 @@ class CallResults:
         self._answer(*self.waiters.committed(runs))
 
     def revised(self, session: str) -> None:
-        """Send the results that have waited for a deletion in this session."""
         self._answer(*self.waiters.deleted(session, self._partition.sequencer.deleted_upto(session)))
 
     def _answer(self, returned: Returned, lookups: list[ResultLookup]) -> None:
@@ -382,7 +381,6 @@ def _merged(lookups: list[ResultLookup]) -> list[ResultLookup]:
 
 
 def _send(connection: Connection, results: list[tuple[str, int, bytes | None]]) -> None:
-    """Send results in messages of bounded size."""
     if connection.rights is not None:
         results = [(session, seq, outcome and for_restricted(outcome)) for session, seq, outcome in results]
     first = size = 0

@@ -69,7 +69,6 @@ class LogMarks:
         return self._given(self._log.committed, self._log.committed_crc)
 
     async def at(self, frame: int) -> tuple[Mark, int]:
-        """Return a frame's mark and epoch. Raises `InvalidRange` like `check_reached`."""
         await self.check_reached(frame)
         crc, epoch = await self._log.ask(wire.FrameCrc(frame)) if frame else (0, 0)
         return self._given(frame, crc), epoch

@@ -68,7 +68,6 @@ class Inheritance:
         self._problem = ""
 
     def status(self) -> InheritanceStatus:
-        """Return the progress, on which the Supervisor bases its next step."""
         has_all_copies = len(self._log.ranges) == 1 and not self._log.why_waiting()
         has_caught_up = self._clock() - self._caught_up_s < 2 * CAUGHT_UP_S
         return {

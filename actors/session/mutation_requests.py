@@ -45,8 +45,6 @@ class _Asker(NamedTuple):
 
 
 class MutationRequests:
-    """Passes one partition's mutations and placements to the sequencer. `decided` gets its decisions."""
-
     def __init__(self, partition: OpenPartition, classes: ClassNames) -> None:
         self._partition = partition
         self._classes = classes
@@ -226,8 +224,6 @@ def _is_own(edit: Mutation, run: Run) -> bool:
 
 
 class MoveRequests:
-    """One partition's part in a move. `changed` is called when it closes or opens."""
-
     def __init__(self, partition: OpenPartition, changed: Callable[[], None]) -> None:
         self._partition = partition
         self._changed = changed

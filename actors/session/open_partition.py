@@ -13,12 +13,9 @@
   slow, they accumulate only until the pace allows the next frame (``protocol.timing.slow_syncs``).
 - Submissions queue while they wait for a frame or for a session lookup. If the queue exceeds `waiting_bytes_max`, the actor
   stops reading from clients until the queue has shrunk to half that limit.
-- While a backup holds the partition (``backup_holds``), no frame is sent. The backup's connection is still read.
 - The queue and the frames in flight each stay within the replicas' window (``protocol.replication.disk_space``). If a replica
   becomes full while the queue is much longer, the process exits, because the queue would use up the reserve. Its records are
   not acked, so their clients submit them to the next writer, which refuses them until there is room.
-
-The partition's clock is log time, which follows the stores' clocks (``protocol.timing.log_clock``).
 """
 
 import asyncio
@@ -92,7 +89,6 @@ class FrameCutter:
             self._loop.call_soon(self._cut)
 
     def committed(self, upto: int) -> None:
-        """Handle a commit, after which the waiting records may be due."""
         if self._log.pacer.sync_us:
             self._log.pacer.committed(upto, self._loop.time())
         if self._sequencer.queue.waiting_bytes:
@@ -103,7 +99,6 @@ class FrameCutter:
         backup.resume_reading()
 
     def release(self, backup: Connection) -> None:
-        """End a hold, and send the frames that are due."""
         self._held_by.discard(backup)
         self.schedule_cut()
 
@@ -201,12 +196,10 @@ class LogTime:
         return round(self._clock.ahead_us(boot_us()) / 1_000_000, 1)
 
     def synchronize(self, clock_us: int) -> None:
-        """Adjust to the stores' time `clock_us`, and log a clock jump if there was one."""
         if (jumps := self._clock.look(clock_us, boot_us())) is not None:
             self._notify(jumps)
 
     async def run(self) -> None:
-        """Poll the stores' clocks. Never returns."""
         while True:
             await asyncio.sleep(self._limits.clock_look_ms / 1000)
             with contextlib.suppress(Unavailable):
@@ -284,7 +277,6 @@ class OpenPartition:
         self.set_move(end.move)
 
     def set_move(self, move: MoveState) -> None:
-        """Act on a new state of a move."""
         self.move = move
         self._move_refusal = move.refusal
         self.sequencer.queue.is_clock_held = move.stage == MoveStage.RECEIVING
@@ -315,7 +307,6 @@ class OpenPartition:
             raise NotHere(f"session {session!r} is not in this partition: look it up again")
 
     def check_number(self, partition: int) -> None:
-        """Raise `NotHere` if `partition` is the number of another log."""
         if partition != self.log.partition:
             raise NotHere(f"partition {partition} is not here: look it up again")
 
@@ -325,7 +316,6 @@ class OpenPartition:
         self.run_effects(self.sequencer.handle(event))
 
     async def append(self, record: Unnumbered) -> None:
-        """Append the record to the log, and wait until it is committed."""
         await self.outlast_lease()
         committed: asyncio.Future[None] = self._loop.create_future()
         self.handle(sequencer_events.LogRecordEvent(committed, record))
@@ -386,7 +376,6 @@ class OpenPartition:
         return done
 
     async def heads(self, sessions: list[str]) -> list[int]:
-        """Return each session's last readable seq. Raises `Unavailable` if no store responds."""
         return await self.load(sessions, lambda heads: heads)
 
     def page(

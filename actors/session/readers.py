@@ -65,8 +65,6 @@ _NO_BATCH: Final[Any] = None  # It takes one byte, which the packed batch replac
 
 
 class _Subscribe(NamedTuple):
-    """A SUBSCRIBE request for the connection's subscription `number`."""
-
     connection: Connection
     number: int
     request: int
@@ -190,7 +188,6 @@ class Readers:
         self._run(subscriptions.handle(SubscribedEvent(connection, number, places, 0, 0)))
 
     def _check_room(self, connection: Connection, sessions: int) -> None:
-        """Raise `InvalidRange` unless the connection may subscribe to so many more sessions."""
         count = self._subscriptions.count
         if count(connection) + sessions > (most := self._limits.subscriptions_per_connection_max):
             raise InvalidRange(f"one connection may follow at most {most} sessions in a partition: use `follow` with a pattern")
@@ -213,8 +210,7 @@ class Readers:
             self._run(subscriptions.handle(CommittedEvent(batch)))
 
     def changed(self, session: str) -> None:
-        """Notify subscriptions of the session's new revision. If a socket's send buffer is full, its subscriptions are closed
-        instead, and the client must resubscribe."""
+        """Tell subscriptions of a new revision. Those whose socket is full are closed instead, and must subscribe again."""
         for connection, number in self._subscriptions.followers(session):
             assert isinstance(connection, Connection)
             if not connection.writable:
@@ -274,8 +270,7 @@ class Readers:
 
     @staticmethod
     def _charge(askers: Iterable[Source], reading: asyncio.Task[Any]) -> None:
-        """Charge a read to the rate limits of restricted tokens. The read does not count toward a token's concurrency limit,
-        because other readers may share its pages."""
+        """Charge a read to restricted tokens' rates, but not to their concurrency, because others may share its pages."""
         for asker in askers:
             assert isinstance(asker, Connection)
             if asker.principal is not None:
@@ -376,7 +371,6 @@ class Readers:
             await self._partition.load([page.session for page in pages], loaded)
 
     def _drop(self, page: ReadPage) -> None:
-        """End the read of a page that no subscription needs any more."""
         self._subscriptions.handle(PageReadEvent(page.session, page.after, None, page.after))
 
 

@@ -67,7 +67,6 @@ class Reads:
         respond_later(connection, request.id, partial(self._history, session, None, last, size_bytes, True))
 
     def anticipate(self, batch: wire.Batch) -> None:
-        """Start to cache the sessions of a batch that a light user has just submitted."""
         partition = self._partition
         for session in {*batch.listed(batch.sessions)[:ANTICIPATED_ROWS_MAX]}:
             with suppress(UsageError, NotHere):  # Such a row is refused.
@@ -158,7 +157,6 @@ class Reads:
         respond_later(connection, request.id, partial(self._trim, connection, session, before))
 
     async def _trim(self, connection: Connection, session: str, before: int) -> int:
-        """Trim the messages below seq `before`, and return the first remaining seq."""
         partition = self._partition
         [head] = await partition.heads([session])
         if not 0 < before <= head + 1:

@@ -3,7 +3,7 @@
 - The writer asks a store for the newest frame that is beyond the retention limits. It logs that frame's index as a low
   watermark (`Expiry`). Like a manual trim, the watermark takes effect when committed and never decreases. Stores reclaim the
   space later (``store.compactor``).
-- Age is measured in log time (``protocol.timing.log_clock``), so a wrong clock cannot expire a recent message.
+- Age is measured in log time (``timing.log_clock``), so a wrong clock cannot expire a recent message.
 - Retention never removes data that handlers still need from internal sessions. The results of calls are kept for at least
   `key_honoured_ms` (`expiry_rules`).
 - Each retention rule has its own watermark, and one `Expiry` record holds them all. The record is logged only if a watermark
@@ -100,11 +100,9 @@ class Retention:
 
     @property
     def behind_s(self) -> int:
-        """The seconds by which the deletion of expired messages is overdue."""
         return 0 if self.keeps_all else max(0, int(self._clock() - self._done_s - self._interval_s))
 
     async def run(self) -> None:
-        """Enforce retention periodically. Never returns."""
         while True:
             await asyncio.sleep(self._interval_s)
             began_s = self._clock()
@@ -173,10 +171,7 @@ class Retention:
         return self._time.ago(policy.keep_s * 1_000_000) if policy.keep_s else 0, policy.keep_bytes or KEEP_ALL_BYTES
 
     async def _last_expired(self, upto: int, limits: tuple[int, int], rules: Sequence[ExpiryRule]) -> int:
-        """Ask a store for the newest frame that has expired under the last rule in `rules`.
-
-        `limits` is (the time in µs before which messages expire, the number of bytes to keep).
-        """
+        """Ask for the newest frame that has expired under the last rule. `limits` is (cutoff in µs, bytes to keep)."""
         shape = [(one.pattern, one.kept) for one in rules]
         return await self._log.ask(wire.Old(*limits, shape), upto)
 
@@ -194,7 +189,6 @@ class Folding:
         self._rests_until_s = 0.0
 
     async def run(self) -> None:
-        """Sweep periodically. Never returns."""
         swept_upto = idle_rounds = 0
         due_rounds = IDLE_ROUNDS_MAX
         while True:

@@ -35,7 +35,6 @@ class MessageRouter:
         self._now_s = asyncio.get_running_loop().time
 
     def is_beside_bulk(self, connection: Connection) -> bool:
-        """Return whether this is a light user's connection, while another client does bulk work."""
         return self._users.is_beside_bulk(connection, self._now_s())
 
     def route(self, connection: Connection, message: wire.Message) -> None:

@@ -143,7 +143,6 @@ class PartitionServices:
         }
 
     def committed(self, upto: int) -> None:
-        """Handle a commit: send acks, deliver to readers and workers, and propose the next frames."""
         partition = self.partition
         effects = partition.sequencer.committed(upto)
         messages: Messages = ()
@@ -208,7 +207,6 @@ class PartitionServices:
                 self._recalls.add(effect.retry)
 
     def _readable(self, messages: Messages) -> None:
-        """Deliver newly committed messages, and count them, all with the latency of the first."""
         if self._results.waiters.actors or self._grants.is_watched or self._members.is_watched:
             internal = runs_in(messages, {name for name in sessions_in(messages) if name.startswith(HIDDEN)})
             if self._results.waiters.actors:

@@ -142,7 +142,6 @@ class Submissions:
         cast(Connection, effect.source).send(refused)
 
     def add_to_write(self, effect: sequencer_events.AckedEffect | sequencer_events.RefusedEffect) -> None:
-        """Add acks or refusals to the response to a WRITE, and send that once it is complete."""
         write, log = cast(PendingWrite, effect.source), self._partition.log
         if isinstance(effect, sequencer_events.RefusedEffect):
             self._partition.counts.refusals.update(Code(one.code).name for one in effect.refusals)
@@ -163,7 +162,6 @@ class Recalls:
         self._waiting: dict[Connection, deque[sequencer_events.Retry]] = {}
 
     def add(self, retry: sequencer_events.Retry) -> None:
-        """Respond to the retry in the background."""
         self._partition.counts.retries += len(retry.bodies)
         asker: Connection = cast(Any, retry.source).asker
         if asker not in self._waiting:

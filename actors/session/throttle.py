@@ -51,7 +51,6 @@ class Throttle:
             await asyncio.sleep(WAIT_S_MAX)
 
     async def _review(self) -> bool:
-        """Start the background work that is due, and return whether a replica is behind."""
         if self._eviction_passes != self._sequencer.eviction_passes:
             self._eviction_passes = self._sequencer.eviction_passes
             self._log.warm_all_stores(ALL_WARM_S)

@@ -18,7 +18,6 @@ from trilogue.actors.status import BlockingCall
 
 
 def blocking_calls_in(partition: OpenPartition) -> dict[str, list[BlockingCall]]:
-    """Return the calls that block the partition's workers, by group, for status output."""
     found: dict[str, list[BlockingCall]] = {}
     for slot, session, since_ms in partition.feeds.blocking_calls:
         call = BlockingCall(worker=slot.worker, session=session, for_s=(partition.now_ms() - since_ms) / 1000)
@@ -60,7 +59,6 @@ class WorkerFeed:
         self._respond(self._feeds.committed(upto, messages, partition.now_ms(), partition.cutter.log_bytes))
 
     def lost(self, connection: Connection) -> None:
-        """Hand the shares of the workers on this closed connection to others."""
         self._respond(self._feeds.lost(connection, self._partition.now_ms()))
 
     def _tick(self) -> None:
@@ -99,7 +97,6 @@ class ContestedCommits:
         self._respond(dict(answers))
 
     def joined(self, connection: Connection, slot: WorkerSlot) -> None:
-        """Note a worker's FEED request, before it gets a response."""
         if questions := self._contests.joined(connection, slot.group, slot.worker, self._partition.now_ms()):
             connection.send(wire.Contested(questions))
 

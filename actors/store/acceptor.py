@@ -51,8 +51,6 @@ type _Work = Callable[[], Any]
 
 
 class Acceptor:
-    """An open acceptor. Call its methods from the event loop; file access happens in a dedicated thread."""
-
     def __init__(
         self, path: Path, database: sqlite3.Connection, acceptor: str, voter_sets: votes.KnownVoterSets, limits: Limits
     ) -> None:
@@ -110,7 +108,6 @@ class Acceptor:
 
     @property
     def damage(self) -> str:
-        """The reason why this acceptor must be replaced, or "" while its file is intact."""
         return str(self._over) if isinstance(self._over, Corrupt) else ""
 
     def status(self) -> AcceptorStatus:
@@ -252,7 +249,6 @@ class Acceptor:
         return [vote.ok, list(vote.promised)]
 
     def _check_era(self, number: int) -> None:
-        """Refuse to vote in a voter set that a rescue has replaced."""
         known = [c for c in (self._voter_sets.newest, *self._learned) if c is not None]
         newest = max(known, key=lambda voter_set: voter_set.number, default=None)
         if votes.is_retired_era(number, newest):
@@ -281,7 +277,6 @@ def set_aside(directory: Path) -> None:
 
 
 def _load(path: Path, database: sqlite3.Connection, cluster: str) -> tuple[str, votes.KnownVoterSets]:
-    """Verify every row, and return the acceptor's id and its known voter sets."""
     checks = database.execute("PRAGMA quick_check(1)").fetchall()
     if checks != [("ok",)]:
         (problem,), *_ = checks

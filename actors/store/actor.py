@@ -1,10 +1,8 @@
 """A store's process, which writes frames to disk and serves reads.
 
-``protocol.storage.store_state`` decides how to handle a writer's requests. The journal does the writing, and the module
-``reader`` serves the reads.
+``protocol.storage.store_state`` decides how to handle a writer's requests, ``write_queue`` writes them, and ``reader`` serves
+the reads of committed frames.
 
-- All pending writes share one `append` and one `fdatasync`, after which the responses are sent (``write_queue``).
-- Reads run in a dedicated thread and see only committed frames.
 - When the disk is nearly full (or Redis is out of memory), the store has its writers refuse new messages (``disk_reports``). If
   even its reserve runs out, it refuses appends and fences but serves reads. Once space is available, the process then exits,
   and the restarted process reopens the journal.
@@ -16,8 +14,6 @@
   store.
 - The store records when it last received a request or heartbeat from each partition's current writer. A spare SessionActor asks
   for this time (`HEARD`) before it takes over. A writer whose connection is closed counts as unresponsive.
-- A new or damaged store reports its missing frames to the partition's writer (`LACKS`). The writer backfills them from other
-  stores (`FILL`). The store accepts a backfilled frame only if it already knows the frame's CRC.
 - A Supervisor tells the store the system's `Layouts`, as a fence. Once that is on disk, the store refuses all requests about
   the logs that were dropped, and frees their space.
 """
@@ -67,8 +63,6 @@ _NAMING_A_LOG = wire.LogRead, wire.Inspect, wire.Lacks, wire.Heard, wire.Fence, 
 
 
 class _Heard(NamedTuple):
-    """The connection and the failure detector of a partition's writer."""
-
     link: Connection
     detector: FailureDetector
 
@@ -111,10 +105,7 @@ class StoreActor:
     # ------------------------------------------------------------------ called by Ray and by commands
 
     async def ready(self) -> str:
-        """Wait until the journal is open, or until an attempt to use its Redis server has failed. Return the store's address.
-
-        Raises `DataError` if the journal cannot be opened for any other reason.
-        """
+        """Return the address once the journal is open, or its Redis server has failed once. Raises any other `DataError`."""
         await shielded(self._settled)
         if self._problem is not None and not isinstance(self._problem, ServerUnusable):
             raise self._problem
@@ -230,7 +221,6 @@ class StoreActor:
         spawn(self._scrubber.run(), "the scrubber")
 
     def _follow_layouts(self) -> None:
-        """Adopt the layouts that the journal has, and drop the logs that they exclude."""
         if (state := self._held.state.partitions.get(LAYOUTS_LOG)) is None or not state.fence.epoch or self._reader is None:
             return
         layouts = _layouts_in(state.fence.writer)
@@ -257,7 +247,6 @@ class StoreActor:
         return True
 
     def _index_directory(self, journal: Journal) -> Path | None:
-        """Return the directory of the on-disk index, or None to keep the index in memory."""
         return journal.directory
 
     def _found_bad(self, partition: int, index: int, problem: str) -> None:
@@ -510,7 +499,6 @@ class StoreActor:
             self._follow_layouts()
 
     def _on_full(self, writers: Iterable[Connection]) -> None:
-        """Handle a full disk: close the connections that await responses to the failed batch, and refuse all further writes."""
         self._full = True
         logger.error("is %s", self._state_text())
         for source in writers:
@@ -518,5 +506,4 @@ class StoreActor:
 
 
 def _layouts_in(writer: str) -> Layouts:
-    """Parse the text of the fence of `LAYOUTS_LOG`. Raises `ProtocolError`."""
     return Layouts.of([int(word) if word.isdecimal() else word for word in writer.split()])

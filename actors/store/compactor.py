@@ -185,10 +185,7 @@ class Compactor:
 
     @property
     def erases_upto(self) -> int:
-        """The highest journal segment whose erased bodies are due for removal, or 0 if there is none. Thread-safe.
-
-        The store must close that segment, so that it can be compacted.
-        """
+        """The highest segment with erasures that are due, or 0. The store must close it, for its compaction. Thread-safe."""
         return max(self._erasing, default=0)
 
     def to_erase(self) -> set[int]:
@@ -296,7 +293,6 @@ class Compactor:
         return self._indexes.note_counted(self.reclaimable.counted, counts | flagged)
 
     def _due(self) -> int | None:
-        """Return the next closed segment to compact, or None if none is due."""
         journal = self._journal
         closed = journal.closed_segments()
         damaged = self.damaged.intersection(closed)
@@ -324,7 +320,6 @@ class Compactor:
         return is_recent and self.is_busy and not self.is_urgent
 
     def _make_room(self, last_segment: int) -> None:
-        """Repeat the compactions that have lacked space, and have a full store close its last segment."""
         if self._retry_at_s is not None and monotonic() >= self._retry_at_s:
             self._retry_at_s = None
             while self._postponed:
@@ -341,7 +336,6 @@ class Compactor:
         return min(size, self._gone_bytes[segment] % HAS_ERASED) >= self._gain_bytes(size)
 
     def _gain_bytes(self, size_bytes: int) -> int:
-        """Return how many bytes must be reclaimable to make the compaction of a segment of this size worthwhile."""
         share = URGENT_GAIN_SHARE if self.is_urgent else GAIN_SHARE
         least = min(GAIN_BYTES_MIN, max(SMALL_GAIN_BYTES_MIN, size_bytes // 2))
         return min(max(least, size_bytes // share), self._journal.segment_bytes // GAIN_SHARE)
@@ -443,7 +437,6 @@ class Compactor:
         return lacks
 
     def _as_span(self, folded: Callable[[PartitionIndex], FoldedRecords]) -> AsSpan:
-        """Return the function that tells whether a compacted frame may merge with its neighbours."""
 
         def as_span(partition: int, frame_index: int, location: Position, frame: bytes) -> Span | None:
             index = self._indexes.indexes.get(partition)

@@ -32,7 +32,6 @@ class StoreContents:
         return sorted(partition for partition, places in self.places.items() if not places.empty)
 
     def is_whole(self, partition: int) -> bool:
-        """Return True if no frame of the partition is missing or damaged."""
         state = self.state.partitions.get(partition)
         return state is None or state.lacks is None
 
@@ -70,7 +69,6 @@ class StoreContents:
         return places.segments()
 
     def stored(self, writes: Sequence[Write], positions: Sequence[control_records.Position]) -> None:
-        """Record the positions of writes that have reached the disk."""
         for write, position in zip(writes, positions, strict=True):
             if isinstance(write, WriteFrame):
                 places = self.places.get(write.partition) or self._positions_of(write.partition)

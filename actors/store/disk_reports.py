@@ -78,7 +78,6 @@ class SpaceKeeper:
                 writer.send(wire.SpaceLeft(report))
 
     def make_room(self) -> None:
-        """Ensure that the register can be written."""
         if self._journal.reserve is not None:
             self._journal.reserve.make_room()
 

@@ -6,7 +6,6 @@
   after compacting their segment (`move`).
 - If the event loop changes the chain during a lookup, the lookup may return None. It never returns another frame's position.
 - The lock is held only briefly, because the event loop also waits for it. Loops over many frames release the lock periodically.
-- Segment and offset are packed into one integer. A position that does not fit violates an invariant.
 - All frames of a span have the span's position, and share one entry.
 """
 
@@ -270,10 +269,7 @@ class FramePositions:
         return found
 
     def before_last(self, upto: int, floor: int, bytes_max: int) -> int:
-        """Return the lowest index i >= `floor` such that frames i + 1 to `upto` total at most `bytes_max` bytes.
-
-        Partial sums are cached, so only the first call adds up all sizes.
-        """
+        """Return the lowest i >= `floor` such that frames i + 1 to `upto` fit into `bytes_max`. Partial sums are cached."""
         while upto > floor:
             span_first, span_last = self.bounds(upto)
             if span_last > upto:  # These frames have no size.
@@ -346,10 +342,7 @@ class FramePositions:
             self._settle(base)
 
     def fill(self, index: int, position: Position, base: int, frames: int = 1) -> None:
-        """Record a backfilled frame, or a span of `frames` that ends with it, in place of any others at those indexes.
-
-        The chain then starts at `base`.
-        """
+        """Record a backfilled frame, or a span of `frames` that ends with it, replacing others. `base` is the new base."""
         first = index - frames + 1
         with self._lock:
             self._sums.clear()
@@ -390,7 +383,6 @@ class FramePositions:
         return at + 1
 
     def _connect(self, at: int) -> None:
-        """Merge the frame range `_older[at]` with the following range if the two are adjacent."""
         if at + 1 == len(self._older):
             return
         first, places = self._older[at]

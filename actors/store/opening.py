@@ -41,8 +41,6 @@ JUMP_BITS = 40
 
 
 class Watched(Protocol):
-    """An object that is polled every second to learn whether the process must exit."""
-
     @property
     def needs_polling(self) -> bool:
         """Whether `reason_to_end` is worth calling now. That call needs a thread, so an idle store skips it when it can."""
@@ -86,12 +84,7 @@ def _identity(config: StoreConfig, medium: FilesMedium | RedisMedium) -> Identit
 async def open_journal(
     config: StoreConfig, identity: Identity | None, not_yet: Callable[[ServerUnusable], None]
 ) -> tuple[Journal, StoreContents]:
-    """Open the journal and return it with its contents.
-
-    If the Redis server is unusable (`ServerUnusable`), pass the error to `not_yet` and try again.
-
-    Raises any other `DataError`, in which case nothing was changed.
-    """
+    """Open the journal. Pass each `ServerUnusable` to `not_yet`, and try again. Any other `DataError` has changed nothing."""
     if identity is not None:
         directory = Path(config.directory)
         segment_bytes = segment_bytes_on(shutil.disk_usage(directory).total, config.limits.journal_file_bytes)

@@ -41,8 +41,6 @@ SWEEP_SILENT_S_MAX: Final = 5.0
 
 
 class Slice(NamedTuple):
-    """The duration of one slice of background work, and the work that remains."""
-
     took_s: float
     more: bool  # True if any work remains.
     warm_frames: int = 0  # Committed frames not yet indexed, in partitions whose next writer would query this store first.
@@ -88,8 +86,6 @@ class Pacing:
 
 
 class _Lag:
-    """Measures for how long a number of unindexed frames has not reached a new low."""
-
     def __init__(self) -> None:
         self._lowest_frames = 0
         self._since_s = 0.0
@@ -103,8 +99,6 @@ class _Lag:
 
 @dataclass(slots=True)
 class _Sweep:
-    """One log's latest sweep."""
-
     began_bytes: int  # What the store had written when it began.
     earlier_credit_bytes: int
     sessions: int = 0
@@ -125,7 +119,6 @@ class StoreBacklog:
 
     @property
     def is_pressed(self) -> bool:
-        """Whether background work must run without pauses."""
         return self._used > 1 / 2
 
     def worked(self, done: Slice, unfreed_bytes: int, now_s: float) -> None:
@@ -147,7 +140,6 @@ class StoreBacklog:
             sweep.active_until_s = 0.0 if is_last else now_s + SWEEP_SILENT_S_MAX
 
     def is_behind(self, written_bytes: int, now_s: float) -> bool:
-        """Return whether heavy senders must slow down."""
         return self._used >= 1 or any(
             written_bytes - sweep.began_bytes >= self._allowed_bytes + self._credit_bytes - sweep.earlier_credit_bytes
             for sweep in self._sweeps.copy().values()

@@ -46,10 +46,7 @@ def origin_of(index: PartitionIndex) -> list[Any]:
 
 
 def _keys_of(rules: Rules) -> Iterator[int]:
-    """Yield a key (a checksum) that identifies each retention rule.
-
-    The key also covers the preceding rules, because they affect which sessions the rule applies to.
-    """
+    """Yield a checksum that identifies each retention rule. It covers the preceding rules, which affect the rule's sessions."""
     key = 0
     for rule in rules:
         yield (key := zlib.crc32(f"{rule.pattern}\0{rule.kept}\0".encode(), key))

@@ -17,7 +17,6 @@ All returned data is verified by its CRC. The same thread maintains the indexes 
   the cached pages that its readers need. Closed segments are compacted in small steps (``compactor``): when there is no other
   work or the store is pressed (``pacing``), and otherwise in every `COMPACTS_EVERY_SLICES`-th step. So a busy store still
   frees its disk.
-- *Bad frames.* `found_bad` is called in this thread for each unreadable frame, so that the frame is backfilled.
 - *Moving frames.* All other reads of the journal also run in this thread, because compaction moves frames in this thread.
 - *Pages in flight.* At most `records_pages_at_once_max` bulk pages are in flight. A client gets no new page until it has
   read its previous page.
@@ -76,8 +75,7 @@ SLICE_S = 0.002
 ASKED_SLICE_S = 0.25
 """A request waits at most this long for a lagging index to catch up. It is then refused, and may be retried."""
 STATES_SLICE_S = 0.05
-"""The maximum time that one request may spend looking up sessions or reading records. When the time is up, the
-response is cut short."""
+"""A response is cut short once it has spent this long looking up sessions or reading records."""
 FOLDS_SLICE_S = 0.02
 COMPACTS_EVERY_SLICES = 16
 READ_AHEAD_BYTES = 256 * 1024
@@ -127,14 +125,10 @@ class StoreReader:
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="trilogue-read")
 
     def close(self) -> None:
-        """Wait for the running job, and end the reader thread."""
         self._thread.shutdown(cancel_futures=True)
 
     async def answer(self, read: Callable[[], Any], asker: Connection | None = None) -> Any:
-        """Run `read` in the reader thread. If `asker` is given, first wait until that connection's send buffer has drained.
-
-        `read` is a function returned by `reading`. Raises `Corrupt` or `Unavailable`.
-        """
+        """Run a `reading` in the reader thread, once the `asker`'s socket has drained. Raises `Corrupt` or `Unavailable`."""
         loop = asyncio.get_running_loop()
         while asker is not None:
             await asker.drained()  # Drain before taking the semaphore, so that a slow client does not block others.
@@ -144,10 +138,7 @@ class StoreReader:
         return await loop.run_in_executor(self._thread, read)
 
     def reading(self, request: wire.LogRead[Any], readable: Sequence[str] | None = None) -> Callable[[], Any]:
-        """Return the function that serves a read. `readable` has the patterns that a restricted token may read.
-
-        Raises `ProtocolError` if a scan's query is malformed.
-        """
+        """Return the function that serves a read, within a restricted token's `readable` patterns. Raises `ProtocolError`."""
         partition, upto = request.partition, request.upto
         match request:
             case wire.Frames(first, last):
@@ -170,7 +161,6 @@ class StoreReader:
         return partial(self._ask, partition, upto, partial(self._look_up, request))
 
     def _look_up(self, request: wire.LogRead[Any], index: PartitionIndex, read: ReadRecord) -> Any:
-        """Serve a read that needs only the index and its records."""
         page_bytes, most = self._limits.history_bytes_max, self._limits.records_sessions_max
         match request:
             case wire.Pages(wanted, is_bulk):
@@ -222,14 +212,12 @@ class StoreReader:
         return left
 
     def keep_warm(self, partition: int, warm: bool) -> None:
-        """Record whether this store is the first that the partition's next writer would query."""
         if warm:
             self._warm.add(partition)
         else:
             self._warm.discard(partition)
 
     def report_backlog(self, partition: int) -> list[bool]:
-        """Build the BACKLOG response. This does not need the reader thread."""
         written_bytes = self._journal.bytes_written
         return [self._backlog.is_behind(written_bytes, monotonic()), self._backlog.is_sweep_due(partition, written_bytes)]
 
@@ -245,7 +233,6 @@ class StoreReader:
                 self._discard(damage)
 
     def _free_released(self) -> None:
-        """Have the compactor remove the frames of released logs, and delete their indexes."""
         while self._held.released:
             log, segments = self._held.released.popleft()
             self.compactor.release(segments)
@@ -258,7 +245,6 @@ class StoreReader:
                 self._indexes.drop(log)
 
     async def keep_up(self) -> None:
-        """Run background work in an endless loop to keep the indexes up to date."""
         self._loop = asyncio.get_running_loop()
         clock = self._loop.time
         pacing = Pacing(clock())
@@ -281,10 +267,7 @@ class StoreReader:
                     break
 
     def work_slice(self, *, busy: bool, rest: bool) -> Slice:
-        """Do one slice of background work in the reader thread.
-
-        `busy` is True if the store wrote recently, and `rest` if it has been idle long enough to flush its indexes.
-        """
+        """Do one slice of background work. The store is `busy` if it wrote recently, and may flush its indexes at `rest`."""
         began = monotonic()
         lacking: dict[int, int] = {}
         self.compactor.is_busy = not rest
@@ -356,7 +339,6 @@ class StoreReader:
         return position is not None and position.segment + 1 in self._journal.closed_segments()
 
     def _catch_up(self, partition: int, deadline: float) -> int:
-        """Index the partition's committed frames until the deadline. Return the number of frames that remain."""
         upto = min(self._held.committed_upto(partition), self._places[partition].last_index)
         with contextlib.suppress(Corrupt, Unavailable):  # A frame is damaged, or the log no longer starts at frame 1.
             if self._held.is_whole(partition) and not self._advance(partition, upto, deadline):
@@ -365,7 +347,6 @@ class StoreReader:
         return 0
 
     def _check_held(self, partition: int, upto: int) -> None:
-        """Raise `Unavailable` unless the store has the log from its start up to frame `upto`."""
         places = self._places.get(partition)
         if places is not None and places.base != 1:
             raise Unavailable(f"this store holds partition {partition} from frame {places.base} on only: ask another store")
@@ -436,7 +417,6 @@ class StoreReader:
         return record
 
     def _states(self, asked: list[SessionStateQuery], now_us: int, index: PartitionIndex, read: ReadRecord) -> list[Any]:
-        """Build the STATES response."""
         limits = self._limits
         now_us = max(now_us, index.recent.last_stored_at_us)
         renew = partial(CallKeys(index, read).renew, now_us=now_us, limits=limits)
@@ -444,7 +424,6 @@ class StoreReader:
         return index.states(asked, limits.senders_answered_max, limits.history_bytes_max, renew, lambda: monotonic() < deadline)
 
     def _scan(self, query: PageQuery, last: int, baseline: list[int], index: PartitionIndex, read: ReadRecord) -> list[Any]:
-        """Build the SCAN response."""
         partition = index.partition
         deadline = monotonic() + STATES_SLICE_S
         if partition not in self._places:
@@ -453,7 +432,6 @@ class StoreReader:
         return scan.page(last, self._frames_in_order(partition, last))
 
     def _changed_sessions(self, partition: int, upto: int, above: int) -> Any:
-        """Build the CHANGED_SESSIONS response."""
         self._check_held(partition, upto)
         if above >= upto:
             return [[], above]
@@ -468,7 +446,6 @@ class StoreReader:
         return lambda number: ahead.take(number) or self._frame(partition, number)
 
     def _recall_many(self, wanted: Sequence[Any], index: PartitionIndex, read: ReadRecord) -> list[list[Numbered]]:
-        """Build the RECALLS response."""
         found: list[list[Numbered]] = []
         size_bytes = 0
         for session, sender_id, first_n, last_n in _within_time_slice(wanted):
@@ -590,8 +567,7 @@ class ReadAhead:
         self._read_upto = 0
 
     def take(self, index: int) -> bytes | None:
-        """Return the frame at `index`. If the batched read failed, return None, and the caller must read the frame
-        separately."""
+        """Return the frame at `index`, or None if the batched read has failed, and the caller must read it alone."""
         if index > self._read_upto and (row := self._places.row(index, self.upto, READ_AHEAD_BYTES)):
             self._read_upto = index + len(row) - 1
             positions, indexes = zip(*sorted(zip(row, count(index))), strict=True)
@@ -610,6 +586,5 @@ def _within_time_slice[Query](sessions: Sequence[Query]) -> Iterator[Query]:
 
 
 def _size_and_time_limit(bound: int) -> Callable[[int], bool]:
-    """Return a predicate that lets a response grow while its size is below `bound` and the time slice has not ended."""
     deadline = monotonic() + STATES_SLICE_S
     return lambda size: size < bound and monotonic() < deadline

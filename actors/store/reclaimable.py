@@ -52,7 +52,6 @@ class Reclaimable:
         self.duplicates: dict[int, dict[int, set[int]]] = {}  # partition -> frame index -> segments with an unused copy
 
     def is_counted(self, partition: int, upto: int) -> bool:
-        """Return whether the partition's trims and erasures up to frame `upto` are counted."""
         counted_upto, _ = self.counted.get(partition, (0, None))
         return counted_upto >= upto and partition not in self._counting
 
@@ -171,10 +170,7 @@ class Reclaimable:
             yield
 
     def _records(self, position: Position, only_with: bytes) -> list[tuple[list[Any], int]]:
-        """Return each record or run of a frame with the bytes that it takes, or [] if the frame lacks the bytes `only_with`.
-
-        If the frame is unreadable, return [] and leave it to the scrubber to report the damage.
-        """
+        """Return a frame's records or runs with their sizes, or [] if it lacks `only_with`. Damage is left to the scrubber."""
         try:
             frame = self._journal.read(position)
         except Corrupt, Unavailable:
@@ -283,7 +279,6 @@ class Reclaimable:
             yield
 
     def _note_frames(self, index: PartitionIndex, gone_bytes: dict[int, int]) -> None:
-        """Move the counts of these frames to their segments."""
         for frame_index, size in gone_bytes.items():
             if (position := self._places[index.partition].at(frame_index)) is not None:
                 self._note(position, min(size, position.size))

@@ -40,7 +40,6 @@ class Rewrites:
         return watched
 
     def took_place(self, segment: int) -> None:
-        """Note that the running compaction has replaced its segment."""
         self._compactions += 1
         for log, (first, last) in self._draft.items():
             segments = self._changed.setdefault(log, {})

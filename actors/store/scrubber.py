@@ -3,7 +3,6 @@
 - The scrubber reads at most `scrub_bytes_per_s`. Each frame counts as its size plus `FRAME_COST_BYTES`. A new pass over all
   frames starts at most once per `scrub_round_ms`.
 - It reads only frames that are known to be committed, because those are never replaced.
-- It reads in the reader thread (``reader``), because compaction moves frames in that thread.
 """
 
 import asyncio
@@ -33,8 +32,6 @@ class ScrubTarget(NamedTuple):
 
 
 class FramesOnDisk:
-    """The stored frames that are known to be committed."""
-
     def __init__(self, states: Mapping[int, PartitionState], places: Mapping[int, FramePositions]) -> None:
         self._states = states
         self._places = places
@@ -66,8 +63,6 @@ class FramesOnDisk:
 
 
 class ScrubRound:
-    """Decides which frames the scrubber reads next, and when. It does no I/O, and the time is passed in."""
-
     def __init__(self, frames: FramesOnDisk, limits: Limits) -> None:
         self.finished = 0  # The number of completed passes over all frames.
         self._frames = frames
@@ -121,8 +116,6 @@ class ScrubRound:
 
 
 class Scrubber:
-    """The scrubber of one store. Start `run` as a background task."""
-
     def __init__(
         self,
         journal: Journal,
@@ -147,7 +140,6 @@ class Scrubber:
             await asyncio.sleep(self._round.wait_s(now_s()))
 
     async def scrub(self, batch: Sequence[ScrubTarget]) -> None:
-        """Verify these frames in the reader thread, and report the damaged ones."""
         for target, problem in await self._in_thread(partial(self._read, batch)):
             if self._frames.stored(target.key.partition, target.key.frame_index) == target:
                 self._found_bad(target.key.partition, target.key.frame_index, problem)

@@ -19,8 +19,6 @@ from trilogue.actors.store.searches import sessions_in
 
 
 class SparedActors:
-    """Serves one SPARED request, for a record that is to have these `rules`."""
-
     def __init__(self, index: PartitionIndex, read: ReadRecord, rules: Sequence[ExpiryRule]) -> None:
         self._index = index
         self._rules = rules

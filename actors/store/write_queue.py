@@ -38,8 +38,6 @@ LONE_FRAME_BYTES_MAX: Final = 16 * 1024
 
 
 class WriteBatch:
-    """Writes that share a sync, and the responses that wait for it."""
-
     __slots__ = ("entries", "error", "frame_bytes", "has_records", "positions", "responses", "took_s", "writes")
 
     def __init__(self) -> None:
@@ -120,7 +118,6 @@ class WriteQueue:
         return is_accepted
 
     def close_segment(self, segment: int) -> None:
-        """Start a new segment if `segment` is the last one."""
         if segment > len(self._journal.closed_segments()):
             self._await_thread()
             self._journal.close_segment(segment)
@@ -132,7 +129,6 @@ class WriteQueue:
             self._continue_after(self._syncing)
 
     def close(self) -> None:
-        """Wait until the journal is no longer being written."""
         self._thread.shutdown(cancel_futures=True)
 
     def _flush_now(self) -> None:

@@ -166,9 +166,7 @@ class _Wait:
 class Caller:
     """Makes one client's calls to durable actors. A `body` is an encoded call, and a timeout of None means no limit.
 
-    Any call can raise `CallTimeout` or `Forbidden`. If a call reuses
-    an idempotency key with different bytes, its arguments are compared with the original's (see ``repeats``). The `method`
-    argument lets the client compare them itself, instead of asking a worker.
+    Any call can raise `CallTimeout` or `Forbidden`. With `method`, the client compares ``repeats`` without asking a worker.
     """
 
     stored: StoredCalls  # Set by the client.
@@ -259,10 +257,7 @@ class Caller:
     async def untraced_outcome(
         self, group: str, session: str, seq: int, timeout_s: float | None, *, is_for_user: bool = False
     ) -> bytes:
-        """Like `outcome`, for a caller that has its own span.
-
-        Unless it `is_for_user`, a large outcome stays a reference, and a stall does not end the wait.
-        """
+        """Like `outcome`, without a span. Only if it `is_for_user` is a large outcome read, and does a stall end the wait."""
         self._check_callable(session)
         link = self._links.link((await self._links.layout()).log_of(session))
         self._links.notify(self)
@@ -389,7 +384,6 @@ class Caller:
     # ------------------------------------------------------------------ called by the links (`ResultListener`)
 
     def opened(self, link: PartitionLink) -> None:
-        """Declare the called classes and the awaited calls on a new connection."""
         if self._early is not None:  # After a restore, the seqs of these results may be used again.
             self._early.clear()
         self._send(link, wire.Listen(self._groups))
@@ -397,7 +391,6 @@ class Caller:
         self._remind([link], -math.inf)
 
     def divided(self) -> None:
-        """Open the new links of the awaited calls, which `opened` then declares there."""
         self._relisted_s = self.loop.time()
         for session, _ in self._expected:
             self._links.link_of(session)
@@ -472,7 +465,6 @@ class Caller:
         method: MethodInterface | None,
         waits: bool,
     ) -> Awaitable[Any]:
-        """Implement `call` and `store` within one span."""
         spans, bytes_max = tracer.spans, self._outbox.limits.body_bytes_max
         assert spans is not None
         if type(body) is not bytes or len(body) > bytes_max:
@@ -575,7 +567,6 @@ class Caller:
             self._request(self._links.link_of(wait.session), wait)
 
     def _request(self, link: PartitionLink, wait: _Wait) -> None:
-        """Add an acked call to the next AWAIT."""
         if not self._unannounced:
             self.loop.call_soon(self._announce)
         self._unannounced.setdefault(link, []).append((wait.session, wait.group, wait.seq))

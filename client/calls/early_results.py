@@ -1,7 +1,6 @@
 """Keeps the results that arrive before a worker knows the seqs of its calls. Pure.
 
-- A SessionActor sends the result of an awaited call that a worker has written, if the worker has declared the call's class on
-  that connection before (``result_waiters``). The worker then needs no AWAIT, and the SessionActor no lookup.
+- If a worker has declared a call's class on a connection, it gets the result there without an AWAIT (``result_waiters``).
 - Such a result can overtake the worker, which learns a call's seq only once all sends of its commit are stored.
 - A `Listening` is taken before the call is written. It is void once the connection has changed or results were dropped, and the
   worker must then ask with AWAIT.
@@ -29,7 +28,6 @@ class EarlyResults:
         self._size_bytes = 0
 
     def add(self, session: str, seq: int, outcome: bytes | None) -> None:
-        """Keep a result, or drop all of them if there are too many."""
         self._outcomes[session, seq] = outcome
         self._size_bytes += RESULT_OVERHEAD_BYTES + len(outcome or b"")
         if self._size_bytes > self._bytes_max:

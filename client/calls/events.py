@@ -51,7 +51,6 @@ class CallProgress(NamedTuple):
 
 
 def progress_json(progress: CallProgress) -> dict[str, Any]:
-    """Return the object that HTTP and the command show."""
     status, waits_for, due, event = progress
     return {
         "status": status,
@@ -62,8 +61,6 @@ def progress_json(progress: CallProgress) -> dict[str, Any]:
 
 
 class EventSource(Protocol):
-    """Reads one call's events."""
-
     async def batch(self) -> list[CallEvent]:
         """Wait for the next events. Return an empty list at the end. A cancelled wait consumes no event."""
 
@@ -85,7 +82,6 @@ class CallEvents(AsyncIterator[CallEvent]):
         return self._taken.popleft()
 
     async def aclose(self) -> None:
-        """End the iteration."""
         self._close()
 
     async def _fill(self) -> bool:
@@ -115,5 +111,4 @@ class SyncCallEvents(Iterator[CallEvent]):
         return self._async._taken.popleft()
 
     def close(self) -> None:
-        """End the iteration."""
         self._async._close()

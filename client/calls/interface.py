@@ -51,7 +51,6 @@ class MethodInterface:
         return {**state, "hints": self.hints}
 
     def queues(self, name: str) -> bool:
-        """Return whether the method has a `signal_queue` for this name."""
         return bool(matcher(self.signal_queues)(name))
 
     @cached_property
@@ -167,10 +166,7 @@ class MethodInterface:
         return JSON + self.result.show_json(self.result.load(packed)) if is_json else VALUE + packed
 
     def reply_of(self, value: Any) -> bytes:
-        """Encode a return value for a `reply_to` method. Raises `UsageError`.
-
-        The receiving method's type hint is unknown here, so the types are stored with the value.
-        """
+        """Encode a result for a `reply_to` method, with its types, since that method's hint is unknown. Raises `UsageError`."""
         return self.result.dump_untyped(value)
 
     def value_of(self, outcome: bytes) -> Any:
@@ -203,7 +199,6 @@ class ActorInterface:
         return [hint for method in self.methods.values() for hint in method.hints.values()]
 
     def method(self, wanted: object) -> MethodInterface:
-        """Look up a method by its name or by its function. Raises `UsageError` if there is no such method."""
         found = self.methods.get(wanted) if isinstance(wanted, str) else self._method_of(wanted)
         if found is None:
             what = repr(wanted) if isinstance(wanted, str) else getattr(wanted, "__qualname__", repr(wanted))

@@ -258,7 +258,6 @@ def unpack_step(body: bytes) -> TransferStep | None:
 
 
 def held_outcome(token: bytes, size_bytes: int) -> bytes:
-    """Return the response that tells the caller to GET its outcome."""
     return _notice(token, size_bytes)
 
 
@@ -272,10 +271,7 @@ class Transfers:
     async def finish(
         self, ask: AskWorker, body: bytes | LargeValue, response: bytes, failed: Callable[[Unavailable], object]
     ) -> bytes:
-        """Return the whole outcome of a call. `response` is the notice that it has got, or empty if it was not sent yet.
-
-        `failed` is told why the call begins again.
-        """
+        """Return the whole outcome. `response` is the call's notice, or empty if it is unsent. `failed` learns of restarts."""
         responses = [response] if response else []
 
         async def once() -> bytes:

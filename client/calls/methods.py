@@ -32,7 +32,6 @@ _UNCHANGED: Final[Any] = ...
 
 
 def check_timeout(timeout_s: float | None) -> float | None:
-    """Return a call's timeout, or raise `InvalidRange`."""
     timeout_s = plain_number(timeout_s)
     if timeout_s is not None and (not isinstance(timeout_s, int | float) or not timeout_s > 0):
         raise InvalidRange(f"timeout_s={timeout_s!r}: pass a positive number of seconds, or None for no limit")
@@ -45,7 +44,6 @@ def seq_or_none(seq: int) -> int | None:
 
 
 def signal_for(method: MethodInterface, name: str, value: Any, key: str | None) -> OutgoingSignal:
-    """Check and encode a signal for a call of this method. Raises `UsageError`."""
     from trilogue.values.methods.typed_value import TypedValue  # pydantic would slow down the command line.
 
     call_messages.check_name("signal", name)

@@ -185,7 +185,6 @@ class ActorCall[R = Any](Coroutine[Any, Any, R]):
 
     @property
     def mistake(self) -> str:
-        """What is wrong if the call is used as a value."""
         if self._no_result:
             return f"a one-way call of {self._method.label} has no value: `await` a call in an async method to get its result"
         return f"a call of {self._method.label} has no value until it is awaited: `await` it in an async method"

@@ -30,8 +30,6 @@ async def _ask(links: Links, session: str, seq: int, *more: Any) -> Any:
 
 
 class OwnEvents(History):
-    """Reads the session with an actor's events, in which only the records of the token's own call `seq` have contents."""
-
     def __init__(self, links: Links, group: str, actor: str, seq: int) -> None:
         super().__init__(links)
         self._call = actor, seq, group

@@ -86,7 +86,6 @@ def schedule_name_of(timer: str) -> str | None:
 
 
 def pending_schedule(timer: str, due_us: int, body: bytes) -> PendingSchedule | None:
-    """Decode a timer, or return None if it is not a call."""
     if (call := unpack_call(body)) is None:
         return None
     repeats = schedule_of(call.detail) if call.kind == SCHEDULE else None

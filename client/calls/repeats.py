@@ -45,8 +45,6 @@ type Query = Callable[[bytes], Awaitable[bytes]]
 
 
 class CallIdentity(NamedTuple):
-    """What a repeat has in common with its original."""
-
     group: str
     session: str
     sender: str | None
@@ -157,7 +155,6 @@ class Originals:
                 del self.calls[original.identity]
 
     def drop_session(self, session: str) -> None:
-        """Stop keeping the acked calls of a session whose keys may have been freed."""
         for seq in [seq for name, seq in self.kept if name == session]:
             self.drop(session, seq)
 

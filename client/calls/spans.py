@@ -110,10 +110,7 @@ class Spans:
 
     @contextmanager
     def sending_until(self, future: Any, session: str, content: Content, bytes_max: int) -> Iterator[Content]:
-        """Yield the message with the headers of a new span, for the block to enqueue.
-
-        The span ends when the block raises, or else when `future` has the message's ack or error.
-        """
+        """Yield the message with a new span's headers, to be enqueued. The span ends if the block raises, or with `future`."""
         span, content = self.begin_send("send", session, content, bytes_max)
         with _ending_with(future, span):
             yield content

@@ -18,8 +18,6 @@ def stalled_error(session: str, seq: int, stall: Stall) -> CallStalled:
 
 
 class StallWatchers:
-    """Those who want to know when a call gets or loses its stall. A call is its session and its seq."""
-
     def __init__(self) -> None:
         self._by_call: dict[tuple[str, int], list[Watcher]] = {}
 

@@ -27,8 +27,6 @@ UNAWAITED_CALL: Final = "a call of {} was never awaited, so it did not leave: aw
 
 
 class Expression(Protocol):
-    """The first half of an expression such as ``ref.remind.schedule(after=60)(text)``."""
-
     @property
     def mistake(self) -> str:
         """What is wrong if the expression stays unfinished."""
@@ -85,8 +83,6 @@ class ClientExpression:
 
 
 class _Entry(ref["OpenExpression"]):
-    """Describes an open expression, also once that is gone."""
-
     __slots__ = ("coroutine", "label", "task", "text", "ticks")
     coroutine: ref[Any] | None
     label: str
@@ -130,7 +126,6 @@ class Expressions:
         self.open, self.discarded = {}, []
 
     def check(self) -> None:
-        """Raise `UsageError` if an expression is discarded or open."""
         if self.discarded:
             raise UsageError(self.discarded[0][0])
         for entry in filter(self._counts, [*self.open]):

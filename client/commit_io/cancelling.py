@@ -187,8 +187,6 @@ async def poll_commit(
 
 
 class Verdict(Enum):
-    """The result of an attempt to cancel a call."""
-
     CANCELLED = auto()
     BEGUN = auto()  # A commit shows that it has begun.
     RUNNING = auto()  # Only a worker knows that it has begun. After a crash of that worker, it can be cancelled.

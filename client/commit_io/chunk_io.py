@@ -125,10 +125,7 @@ async def read_log(
 async def load_log(
     access: PartitionAccess, names: GroupSessionNames, session: str, commit: HandlerCommit, attempts: Attempts = once
 ) -> HandlerCommit | None:
-    """Return the commit with the records of its `unread_log`, or None if it is outdated.
-
-    If chunks of the newest commit are missing, return `commit` itself.
-    """
+    """Return the commit with its `unread_log` read, or unchanged if chunks are missing. Return None if it is outdated."""
     unread = chunked_log.unread_log(commit)
     assert unread is not None
     kind, packed = unread

@@ -47,7 +47,6 @@ class Removals(NamedTuple):
     edits: Mapping[int, bytes | None]
 
     def touch(self, seqs: Iterable[int]) -> bool:
-        """Return whether any of these messages was deleted or edited."""
         return any(0 < seq <= self.deleted_upto or seq in self.edits for seq in seqs)
 
 
@@ -85,7 +84,6 @@ _ERASED_NOTES: Final = NoteKind.FAILED, NoteKind.SIGNALLED
 
 
 async def deletions_of(access: PartitionAccess, names: GroupSessionNames, sessions: Collection[str]) -> dict[str, Removals]:
-    """Return the `Removals` of these actors without their edits."""
     commits = {session: names.commits(session) for session in sessions}
     extents = await access.history.extents([*commits, *commits.values()])
     return {one: Removals(extents[one].deleted_upto, extents[name].deleted_upto, {}) for one, name in commits.items()}
@@ -94,7 +92,6 @@ async def deletions_of(access: PartitionAccess, names: GroupSessionNames, sessio
 async def removals_of(
     access: PartitionAccess, names: GroupSessionNames, session: str, seqs: Collection[int] | None = None
 ) -> Removals:
-    """Read an actor's deletions, and the edits of these messages or of all."""
     found = (await deletions_of(access, names, [session]))[session]
     if seqs is not None:
         with suppress(HistoryTrimmed):  # Only the list of all edits shows that a trimmed message was erased.
@@ -147,10 +144,7 @@ async def is_withdrawn(
 async def erase_withdrawn(
     access: PartitionAccess, names: GroupSessionNames, session: str, seq: int | None = None, *, amends: bool = True
 ) -> None:
-    """Erase what is kept of the chain of the message `seq`, or of all chains of an actor, if that is withdrawn.
-
-    Without `amends`, the caller drops the note of the actor's newest commit.
-    """
+    """Erase the withdrawn chain of `seq`, or all such chains. Without `amends`, the caller drops the newest commit's note."""
     if seq is None:
         removals, actor = await removals_of(access, names, session), LocatedFailures(session)
         committed_us = await _newest_commit_us(access, names.commits(session))

@@ -106,7 +106,6 @@ async def pages(history: History, name: str, after: int, upto: int) -> AsyncGene
 
 
 async def check_call_is_known(parts: ClientParts, session: str, seq: int) -> None:
-    """Raise `UsageError` if there is no such call, and `Forbidden` if the token may not see it."""
     if parts.caller.may_read(session):
         await cancelling.check_call_exists(parts.history, session, seq)
     else:

@@ -77,7 +77,6 @@ running_session: ContextVar[str | None] = ContextVar("running_session", default=
 
 
 async def check_no_actor(parts: ClientParts, session: str) -> None:
-    """Raise `UsageError` if `delete` was called for an actor."""
     if "/" in session and class_of(session) in await _groups_by_class(parts):
         raise _kept(session, "it is an actor, whose state and results would stay")
 
@@ -277,7 +276,6 @@ class _Removal:
                 await self._take_back(group)
 
     async def forget(self) -> int:
-        """Run all steps, and return the last forgotten seq."""
         session = self._session
         access = self.access = access_to(self._parts, session)
         # Without messages, no group can have a state. The session may still have properties to delete.

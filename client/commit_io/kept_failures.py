@@ -226,12 +226,10 @@ class PresentRun(NamedTuple):
 
     @property
     def has_ended(self) -> bool:
-        """Whether the present run has ended, or is cancelled."""
         return self.seq <= self.commit.cursor or self.seq in self.commit.cancelled
 
     @property
     def has_failed(self) -> bool:
-        """Whether the present run has ended with `failure`."""
         return self.failure is not None and self.failure.seq == self.seq
 
     @property
@@ -321,7 +319,6 @@ class Drop(NamedTuple):
 
 
 async def record_drop(access: PartitionAccess, names: GroupSessionNames, calls: int) -> None:
-    """Add a record, and trim the oldest."""
     seq = await append(access, names.dropped, pack(Drop(calls, access.log)))
     if seq > KEPT_RECORDS_MAX:
         await access.history.trim(names.dropped, seq + 1 - KEPT_RECORDS_MAX)

@@ -122,10 +122,7 @@ class PartitionAccess:
         return [run async for run in self.runs(SeqRange(session, 0, head))]
 
     async def alarms(self, names: GroupSessionNames, first: int, last: int) -> tuple[int, list[Run]]:
-        """Find the first ten-minute interval in `first`..`last` that has timer wake-ups, and return (interval, wake-ups).
-
-        Return (`last`, []) if all these intervals are empty.
-        """
+        """Return the first ten-minute interval from `first` to `last` that has wake-ups, and those, or else (`last`, [])."""
         heads = await self.heads(map(names.alarms, range(first, last + 1)))
         for span, (session, head) in enumerate(heads.items(), first):
             if head:
@@ -133,7 +130,6 @@ class PartitionAccess:
         return last, []
 
     async def committed(self) -> int:
-        """Return the number of the last committed frame."""
         return await self._bulk.stores_of(self.log).committed()
 
     async def last_number(self, session: str, sender_id: str) -> int:
@@ -232,7 +228,6 @@ class PartitionAccess:
         return await self.parts.mutations.once(Mutation(session, DELETE, if_head=if_head, seq=seq), "operator", self.layout)
 
     async def wake(self, names: GroupSessionNames, session: str, due_us: int = commit.AT_ONCE) -> None:
-        """Make the partition's worker reload the session at this time."""
         await self.note(names.alarms(due_us // SPAN_US), commit.pack((due_us, session)))
 
     async def groups(self) -> dict[str, bool]:
@@ -246,10 +241,7 @@ class PartitionAccess:
         return {session.removeprefix(CHECKPOINTS).rpartition("~")[0]: body for session, (_, body) in found}
 
     async def named(self, prefix: str, above: str = "", *, reserved: bool = True) -> AsyncGenerator[SessionBounds]:
-        """Yield the sessions whose names are `prefix` plus a suffix, and sort after `above`.
-
-        `$trilogue/` sessions are omitted unless `reserved`.
-        """
+        """Yield the sessions that extend `prefix` and sort after `above`. `$trilogue/` sessions need `reserved`."""
         stores = self._bulk.stores_of(self.log)
         async with aclosing(self._bulk.sessions(stores, max(prefix, above), reserved=reserved)) as sessions:
             async for bounds in sessions:
@@ -293,7 +285,6 @@ async def with_all_partitions[T](parts: ClientParts, group: str, work: Callable[
 
 
 def access_to(parts: ClientParts, session: str) -> PartitionAccess:
-    """Return the access to the session's partition in the newest layout, which must be known."""
     return PartitionAccess(parts, partition_of(check_session(session), parts.links.known_layout.partitions))
 
 
@@ -322,7 +313,6 @@ async def with_partition_for[T](
 
 
 async def workers_of(access: PartitionAccess, names: GroupSessionNames) -> dict[str, bool]:
-    """Return {worker: whether it owns the partition} for the group's workers that poll the partition."""
     return (await access.workers()).get(names.group, {})
 
 

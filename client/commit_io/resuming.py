@@ -35,10 +35,7 @@ type Picker = Callable[[ActorFailures], FailureNote | None]
 async def resume_calls(
     parts: ClientParts, group: str, session: str, pickers: Sequence[Picker], choice: Choice | None = None
 ) -> list[int | NoResult]:
-    """Resume failures of one actor in this order. Return the seq of each continuation, or why it has none.
-
-    Raises `Forbidden`, or `Unavailable`, after which the call can be repeated.
-    """
+    """Resume these failures in order, and return each continuation's seq or why it has none. Repeat after `Unavailable`."""
     await parts.links.layout()
     parts.links.routes.trust.need_all_rights("resume calls")
     results: list[int | NoResult] = []
@@ -123,10 +120,7 @@ def _may_continue(actor: ActorFailures, failure: FailureNote) -> bool:
 async def find_continuations(
     parts: ClientParts, calls: Mapping[tuple[str, str], Collection[int]]
 ) -> dict[tuple[str, int], bytes]:
-    """Return the packed continuation of each failed call that a parent continues, by its session and seq.
-
-    `calls` is by group and session.
-    """
+    """Return the packed continuations of the failed calls that a parent continues. `calls` is by group and session."""
 
     async def under(layout: Layout) -> dict[tuple[str, int], bytes]:
         places: dict[tuple[int, str], list[str]] = {}

@@ -36,7 +36,6 @@ WAITING_MESSAGES_MAX: Final = 64
 
 
 async def first_unfinished(session: str, method: str, access: PartitionAccess, names: GroupSessionNames) -> int:
-    """Return the seq of that call. Raises `NoResult` if there is none."""
     _, commit = await access.newest_commit(names, session)
     head = (await access.heads([session]))[session]
     for after in range(commit.cursor, head, PAGE_MESSAGES):

@@ -84,8 +84,6 @@ class KeptValuesCache:
 
 
 class Referrer(NamedTuple):
-    """The message that keeps a value."""
-
     session: str
     seq: int
 
@@ -102,7 +100,6 @@ class NotedValue(NamedTuple):
     notes: list[tuple[ValueNote, int]]
 
     def seqs(self, use: ValueUse) -> set[int]:
-        """Return the calls that use the value in this way."""
         return {note.seq for note, _ in self.notes if note.use == use}
 
     def is_leased(self, waiting: Collection[int], now_us: int) -> bool:
@@ -129,7 +126,6 @@ async def classes_with_values(access: PartitionAccess, classes: Collection[str])
 
 
 def value_pages(access: PartitionAccess, prefix: str) -> AsyncGenerator[list[SessionBounds]]:
-    """Yield the sessions of the stored values with this prefix."""
     return access.with_messages(prefix, PAGE_VALUES_MAX)
 
 
@@ -179,8 +175,6 @@ class _GroupCommit(NamedTuple):
 
 
 class _ActorReview:
-    """The review of some values of one actor, whose notes have been read."""
-
     def __init__(self, review: ValueReview, actor: str) -> None:
         self._review = review
         self._access = review.access
@@ -324,7 +318,6 @@ async def _is_unsent(access: PartitionAccess, header: ValueHeader, holder: str, 
 
 
 async def _runs(access: PartitionAccess, session: str, after: int, upto: int) -> AsyncGenerator[Run]:
-    """Yield the untrimmed runs with `after` < seq <= `upto`."""
     while after < upto:
         try:
             runs, _ = await access.history.page(session, after, min(upto - after, PAGE_MESSAGES_MAX))

@@ -67,7 +67,6 @@ class BulkWork:
         self._yields_until: dict[int, float] = {}  # By log, for those whose last report was of a light user.
 
     def watch(self) -> None:
-        """Start to look at the client's work at intervals, until it has no bulk work left."""
         if not self._is_watching:
             self._is_watching = True
             self._tasks.spawn(self._watch(), "trilogue-bulk-work")
@@ -79,7 +78,6 @@ class BulkWork:
         self.watch()
 
     def has_read(self, messages: int, size_bytes: int) -> None:
-        """Record that a page of history has arrived."""
         if cost_bytes(messages, size_bytes) >= (min(BULK_BYTES, self.pages.share_bytes) if self.pages.is_on else BULK_BYTES):
             self._read_at = self._loop.time()
             self.watch()
@@ -157,7 +155,6 @@ class AbandonedReads:
         self._waiting: dict[asyncio.Future[None], None] = {}
 
     def add(self, connection: Connection) -> None:
-        """Count a read that has ended without its response."""
         self._count += 1
         if self._count >= self._limits.answers_max and not self.is_holding and not connection.closed:
             self.is_holding = True

@@ -244,16 +244,12 @@ def is_default(found: DiscoveredSystem) -> bool:
 
 
 def recorded_id(found: DiscoveredSystem) -> str | None:
-    """Return the system's id, if it was found through a run file."""
     run = _read_run_file(Path(found.source)) if is_default(found) else None
     return run.get("cluster") if run is not None else None
 
 
 def through_ray_address() -> DiscoveredSystem | None:
-    """Ask the Ray cluster at RAY_ADDRESS for its system, or return None if that variable is not set. Blocks.
-
-    Raises `Unavailable` if that Ray has no system, or does not respond.
-    """
+    """Ask the Ray cluster at RAY_ADDRESS, if that is set, for its system. Blocks. Raises `Unavailable`."""
     ray = sys.modules.get("ray")
     if not (address := os.environ.get("RAY_ADDRESS")) or (ray is not None and ray.is_initialized()):
         return None

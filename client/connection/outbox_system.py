@@ -26,7 +26,6 @@ class OutboxSystem:
 
     @property
     def id(self) -> str | None:
-        """The id of the only system that the client may use, if there is one."""
         recorded = self._outbox.system
         return self._moved_to or (None if recorded.startswith(ADDRESSES_MARK) else recorded or None)
 
@@ -48,12 +47,10 @@ class OutboxSystem:
         )
 
     def reached(self, system: str) -> None:
-        """Record the system that has responded, before any message is submitted to it."""
         if system != self._outbox.system:
             self._outbox.belong_to(system, is_moving=self._moved_to is not None)
 
     def not_reached(self, found: DiscoveredSystem) -> None:
-        """Record what is known about a system that has not responded."""
         if self.id is None:
             self._outbox.belong_to(recorded_id(found) or ADDRESSES_MARK + ",".join(found.addresses), is_moving=False)
 

@@ -57,7 +57,6 @@ _is_detached = False
 
 
 def ray_job() -> str:
-    """Return what identifies this process's Ray job, or "" if it is not connected."""
     ray = sys.modules.get("ray")
     if ray is None or ownership.ray_is_inherited or not ray.is_initialized():
         return ""

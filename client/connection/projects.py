@@ -98,10 +98,7 @@ def systems_of_up() -> dict[Path, Path]:
 
 
 def default_run_file(system: str | None = None) -> Path | None:
-    """Return the run file of the default system, which may be stale. Of several, prefer the one with the id `system`.
-
-    Raises `UsageError` if several systems could be meant.
-    """
+    """Return the default system's run file, which may be stale. Prefer the id `system`. Raises `UsageError` if ambiguous."""
     projects, paths = all_projects(), systems_of_up()
     if own := next(iter(enclosing(projects)), None):
         if os.path.exists(own.data / RUN_FILE):

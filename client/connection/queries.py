@@ -206,10 +206,7 @@ class History:
     async def messages(
         self, session: str, after: int, limit: int, size_bytes: int | None = None, *, with_bodies: bool = True
     ) -> tuple[list[Message], int]:
-        """Return a gapless page of messages after seq `after`, and the session's last seq. At its end the page is empty.
-
-        Raises `HistoryTrimmed` if the next message was trimmed.
-        """
+        """Return a page after seq `after`, which is empty at the end, and the session's last seq. Raises `HistoryTrimmed`."""
         batch, head = await self._page(session, after, limit, size_bytes, with_bodies)
         return [] if batch is None else MessagePage([batch]).messages(), head
 
@@ -320,7 +317,6 @@ class History:
         return response
 
     async def _whole(self, session: str, after: int, upto: int = SEQ_MAX) -> list[Message]:
-        """Return all messages with `after` < seq <= `upto`."""
         messages: list[Message] = []
         size_bytes = 0
         while (at := after + len(messages)) < upto:

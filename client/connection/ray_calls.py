@@ -64,7 +64,6 @@ _threads = _Threads()
 
 
 def is_head_silent() -> bool:
-    """Return whether this process's calls to Ray's head hang."""
     return _threads.all_hang()
 
 

@@ -1,8 +1,7 @@
 """Locates the partitions' writers and opens all connections of a client.
 
-- *Backoff.* All connections of a client share one backoff (``protocol.timing.backoff``). During an outage, the number of
-  connection attempts therefore does not grow with the number of partitions. Each address has one attempt at a time. If that
-  attempt fails, all callers that wait for the address get its error.
+- *Backoff.* All connections share one backoff (``protocol.timing.backoff``), so an outage causes no more attempts with more
+  partitions. Each address has one attempt at a time, whose error goes to all who wait for it.
 - *Direct requests.* A request to a given address does not use a partition's link, where it would queue behind messages. Such
   requests use one separate connection per address, which stays open for a while after the last request.
 - *Look-ups.* A look-up sends WHERE, which asks for the partitions' writers. Any actor can respond. The client remembers a
@@ -80,7 +79,6 @@ class Dialer:
         self._in_flight: dict[str, asyncio.Future[TrilogueError | None]] = {}
 
     async def connect(self, address: str, trust: Trust | str, *, on_message: OnMessage, on_closed: OnClosed) -> Connection:
-        """Wait until the backoff allows an attempt, then connect."""
         while (ahead := self._in_flight.get(address)) is not None:
             if (error := await shielded(ahead)) is not None:
                 raise type(error)(*error.args)
@@ -160,7 +158,6 @@ class Routes:
         self.restores = earlier.restores
 
     def note(self, log: int, route: Route) -> None:
-        """Record the log's writer, unless a writer with a higher epoch is known."""
         known = self.writers.get(log)
         if known is None or (route.epoch >= known.epoch and route != known):
             self.writers[log] = route
@@ -392,7 +389,6 @@ class Routes:
             self.close()
 
     def close(self) -> None:
-        """Close the request connections. The next request opens a new one."""
         self._idle.stop()
         for connection in list(self._kept.values()):
             connection.close("the client closes")

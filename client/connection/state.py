@@ -26,8 +26,6 @@ class ClientState(NamedTuple):
 
 
 class ClientStateTracker:
-    """Tracks the connection state of one client. `waiting` returns the current number of pending messages."""
-
     def __init__(self, waiting: Callable[[], int], trouble: str, limits: Limits) -> None:
         self._waiting = waiting
         self._offline_after_s = limits.offline_ms / 1000
@@ -95,8 +93,6 @@ class ClientStateTracker:
 
 
 class States:
-    """An async iterator that yields the current state and then each change."""
-
     def __init__(self, tracker: ClientStateTracker, check_loop: Callable[[], None]) -> None:
         self._tracker = tracker
         self._check_loop = check_loop

@@ -66,14 +66,11 @@ ERASURES_AT_ONCE_MAX: Final = 32
 
 
 class _Unanswered(NamedTuple):
-    """A keyless batch that got no response."""
-
     call: bytes  # The digest of the call's arguments.
     channel: Channel
 
 
 def bodies_of(bodies: Iterable[bytes]) -> list[bytes]:
-    """Copy a batch's bodies into a list, stopping as soon as there are too many. Raises `TypeError`."""
     if isinstance(bodies, bytes | bytearray | memoryview | str | Mapping | Set) or not isinstance(bodies, Iterable):
         raise TypeError(f"a batch must be a list of bodies, not {type(bodies).__name__}: pass [body, …]")
     return [*map(as_bytes, islice(bodies, BATCH_MESSAGES_MAX + 1))]
@@ -101,7 +98,6 @@ class Batches:
     async def send(
         self, session: str, bodies: list[bytes], sender: str, expected_seq: int | None, key: str | None, headers: BatchHeaders
     ) -> list[Ack]:
-        """Implement `Client.send_batch`. The caller has validated the session and the sender."""
         batch = [*zip(bodies, _packed_headers(headers, len(bodies)), strict=True)]
         if not batch:
             raise InvalidBatch("the batch is empty: pass at least one body")
@@ -149,7 +145,6 @@ class Batches:
     async def delete(
         self, session: str, expected_seq: int | None, apply: Callable[[Mutation], Awaitable[MutationResult]]
     ) -> bool:
-        """Implement `Client.delete`. `apply` sends the deletion."""
         if check_writable(session).startswith(POSITIONS):
             raise InvalidSession(f"session {session!r} holds read positions: remove them with read(session, None)")
         mutation = Mutation(session, DELETE, if_head=_if_head(expected_seq))

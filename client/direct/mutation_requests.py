@@ -56,7 +56,6 @@ class MutationSender:
         self._channels: list[Channel] = []  # The idle channels.
 
     async def look(self, session: str, layout: Layout | None = None) -> mutations.MutationResult:
-        """Return the session's last seq and properties. `layout` is as for `History`."""
         return await self._ask(Mutation(session), layout)
 
     async def once(self, mutation: Mutation, sender: str, layout: Layout | None = None) -> mutations.MutationResult:
@@ -81,10 +80,7 @@ class MutationSender:
         return await self._ask(_numbered(mutation, sender_id, n))
 
     async def of_producer(self, mutation: Mutation, sender: str, producer: str) -> mutations.MutationResult:
-        """Send a mutation under the name `producer`, with the number that the caller has chosen in `mutation.n`.
-
-        The mutation applies to the session generation `mutation.life`, or to the current generation if that is `ANY`.
-        """
+        """Send a mutation as `producer`, with the number `mutation.n`. The `life` `ANY` stands for the current one."""
         life = max(mutation.life, 0)
         n = mutation.n
         while True:
@@ -99,10 +95,7 @@ class MutationSender:
                 return result
 
     async def create(self, mutation: Mutation, sender: str) -> mutations.MutationResult:
-        """Send a CREATE, and record `sender` as the creator.
-
-        If the session already has messages but no content type, no creator is recorded, and the outcome is OVERTAKEN.
-        """
+        """Send a CREATE, and record `sender` as the creator. A session with messages but no content type gives OVERTAKEN."""
         # The producer epoch is random, so that only a retry of this CREATE counts as a duplicate, and no other CREATE does.
         mutation = mutation._replace(n=number_of(1 + secrets.randbelow(mutations.EPOCH_MAX), 0))
         properties = Properties()

@@ -243,7 +243,6 @@ async def header_at(history: History, name: str, deleted_upto: int) -> ValueHead
 
 
 async def _body_after(history: History, name: str, after: int) -> bytes:
-    """Return the body of the message after this seq, or no bytes if that is missing."""
     with suppress(HistoryTrimmed):
         runs, _ = await history.page(name, after, 1)
         if runs:

@@ -1,7 +1,5 @@
 """Conditional writes, in which the caller chooses the message's number (``protocol.sequencing.conditional_writes``).
 
-They bypass the outbox.
-
 - Runs that are posted for a partition in one event loop iteration are sent in order, in one WRITE request if they fit.
 - Like any request, a WRITE is retried until its deadline. This is safe because each number is stored only once.
 - Each call of `Client.write` has a write id, by which the SessionActor tells its retries from other calls. If a call ends
@@ -76,7 +74,6 @@ class Writes:
         self._unanswered = deque[tuple[tuple[Any, ...], list[Any]]](maxlen=UNANSWERED_WRITES_MAX)  # (arguments, run)
 
     async def write_once(self, session: str, sender: str, n: int, content: Content) -> Ack:
-        """Implement `Client.write`. The caller has validated the arguments."""
 
         def arguments() -> tuple[Any, ...]:
             headers = content.headers if isinstance(content, HeadedBody) else b""

@@ -75,7 +75,6 @@ class ReadPlanner:
 
     @property
     def wants_more(self) -> bool:
-        """Whether the next request has room for another seq range."""
         return self._wanted < self._page_messages and len(self._spans) < self._sessions_max
 
     @property
@@ -83,13 +82,11 @@ class ReadPlanner:
         return max(1, int(self._page_bytes / self._bytes_each))
 
     def add(self, span: SeqRange) -> None:
-        """Queue a seq range for reading. Empty ranges are ignored."""
         if span.upto > span.after:
             self._spans.append(span)
             self._wanted += span.upto - span.after
 
     def next(self) -> list[SeqRange]:
-        """Return the seq ranges of the next request, or an empty list if everything has been requested."""
         room = self._page_messages
         pending: list[SeqRange] = []
         while self._spans and len(pending) < self._sessions_max:
@@ -198,7 +195,6 @@ class PartitionStores:
         return page.bodies[0] if isinstance(page, wire.ReaderBatch) else b""
 
     async def committed(self) -> int:
-        """Return the last committed frame. No request reads beyond that frame."""
         return (await self._load_holders()).committed
 
     async def addresses(self) -> list[str]:
@@ -206,7 +202,6 @@ class PartitionStores:
         return (await self._load_holders()).addresses
 
     async def _load_holders(self) -> Holders:
-        """Return the last committed frame of the partition and the stores that hold it."""
 
         def read(response: tuple[int, list[str]]) -> Holders:
             committed, named = response
@@ -252,16 +247,12 @@ class PartitionStores:
 
 
 class SessionBounds(NamedTuple):
-    """A session with the seqs of its first readable message and its last message."""
-
     session: str
     first_seq: int
     last_seq: int
 
 
 class BulkReader:
-    """The bulk reader of one client."""
-
     def __init__(self, history: History) -> None:
         self._history = history
         self._links = history.links
@@ -273,11 +264,9 @@ class BulkReader:
 
     @property
     def may_read_all(self) -> bool:
-        """Whether the client's token may read all sessions."""
         return (rights := self._links.routes.trust.rights) is None or "*" in rights.read
 
     async def heads(self, sessions: list[str]) -> dict[str, int]:
-        """See `Client.heads`."""
         return await self._history.heads(sessions)
 
     def stores_of(self, log: int, host: str | None = None) -> PartitionStores:
@@ -329,7 +318,6 @@ class BulkReader:
                 yield edit
 
     def marks_of(self, log: int) -> PartitionMarks:
-        """Return the source of the log's marks."""
         return PartitionMarks(self._links, log)
 
     async def deleted(self, stores: PartitionStores, sessions: list[str]) -> list[int]:
@@ -355,10 +343,7 @@ class BulkReader:
     async def batches(
         self, stores: PartitionStores, spans: AsyncIterator[SeqRange], *, passes_over_gone: bool = False
     ) -> AsyncGenerator[list[wire.ReaderBatch]]:
-        """Yield all seq ranges in order, a response at a time. Each batch has one session, which `stores` must have.
-
-        Raises `HistoryTrimmed` for trimmed messages unless `passes_over_gone` is set.
-        """
+        """Yield the ranges in order, a response at a time. A gap raises `HistoryTrimmed`, unless it `passes_over_gone`."""
         limits = self._links.limits
         page_bytes = limits.history_bytes_max // PAGE_SHARE
         plan = ReadPlanner(page_bytes, limits.records_sessions_max, passes_over_gone=passes_over_gone)
@@ -401,6 +386,5 @@ def _ask(stores: PartitionStores, windows: list[SeqRange]) -> asyncio.Task[list[
 
 
 async def each[Item](items: Iterable[Item]) -> AsyncIterator[Item]:
-    """Wrap an iterable as an async iterator, such as `BulkReader.batches` takes."""
     for item in items:
         yield item

@@ -49,8 +49,6 @@ class SavedPosition(NamedTuple):
 
 
 class Cursor(NamedTuple):
-    """A parsed cursor."""
-
     system: bytes
     positions: list[SavedPosition]
 
@@ -73,12 +71,10 @@ def check_fit(system: bytes, partitions: int, cluster: str, layout: Layout) -> N
 
 
 def digest_of(cluster: str) -> bytes:
-    """Return what a cursor has of the system's id."""
     return hashlib.blake2b(cluster.encode(), digest_size=6).digest()
 
 
 def cursor_text(cluster: str, positions: Sequence[Position], marks: Sequence[Mark] = ()) -> str:
-    """Return the cursor for these positions and their marks in the system `cluster`."""
     prefix = _UNMARKED
     numbers: Sequence[Sequence[int]] = positions
     has_changes = any(len(position) > len(LogPosition._fields) for position in positions)
@@ -90,7 +86,6 @@ def cursor_text(cluster: str, positions: Sequence[Position], marks: Sequence[Mar
 
 
 def encoded(prefix: str, array: list[Any]) -> str:
-    """Return the text of a cursor with this array."""
     packed = msgpack.packb(array)
     return prefix + base64.urlsafe_b64encode(packed + crc32(packed).to_bytes(_CRC_BYTES)).decode().rstrip("=")
 
@@ -118,7 +113,6 @@ def parse_cursor(text: object) -> Cursor:
 
 
 def not_a_cursor(text: object) -> InvalidRange:
-    """Return the error for a text that cannot be parsed."""
     return InvalidRange(f"{text!r:.60} is not a cursor, or is incomplete: pass the whole text that an earlier read returned")
 
 

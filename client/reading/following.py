@@ -322,7 +322,6 @@ class PatternSubscription:
         self._read(layout, self._sources_in(layout), divided(self._lanes_now(), layout))
 
     def _lanes_now(self) -> list[Lane]:
-        """Return the lanes as they would begin at the cursor."""
         lanes = []
         for lane, (frame, passed, *changes), mark in zip(self._lanes, self._positions, self._marks, strict=True):
             if lane.slots:
@@ -340,7 +339,6 @@ class PatternSubscription:
             self._spawn(self._read_partition(sources, dict(same)))
 
     def _join(self, number: int, lane: Lane) -> None:
-        """Let the lane with this number take the place of all lanes in its partition."""
         self._lanes = [one._replace(slots=range(0)) if one.partition == lane.partition else one for one in self._lanes]
         self._lanes[number] = lane
         self._marks[number] = lane.marked.start_mark

@@ -42,7 +42,6 @@ class Lane(NamedTuple):
 
 
 def _by_partition(slots: range, layout: Layout) -> Iterator[tuple[int, range]]:
-    """Yield each partition that has some of the slots, and those slots."""
     count = layout.partitions
     for partition in range(slots[0] * count // SLOTS, slots[-1] * count // SLOTS + 1) if slots else ():
         yield partition, common(slots, slots_of(partition, count))
@@ -91,7 +90,6 @@ class LaneSources:
 
 
 def divided(lanes: Iterable[Lane], layout: Layout) -> list[Lane]:
-    """Return the lanes after a division. Each continues at the position of the lane that had its slots."""
     return [Lane(*part, lane.marked) for lane in lanes for part in _by_partition(lane.slots, layout)]
 
 
@@ -118,7 +116,6 @@ def joined(lanes: Sequence[Lane]) -> Lane:
 
 
 async def lag_of(links: Links, bulk: BulkReader, filters: Filters, cursor: SharedCursor) -> float:
-    """Implement `Client.lag_s`."""
     return await links.across(partial(_lag_in, links, bulk, filters, cursor))
 
 

@@ -15,8 +15,6 @@ logger = logging.getLogger(__name__)
 
 
 class MarkedFrame(NamedTuple):
-    """A frame's mark and epoch."""
-
     mark: Mark
     epoch: int
 
@@ -38,7 +36,6 @@ class PartitionMarks:
         return await self._links.ask(self._log, _marked_frame_of, wire.Mark(self._log, frame, known))
 
     async def at(self, frame: int | None, known: Mark = NO_MARK) -> Mark:
-        """Like `find`, but return only the mark."""
         return (await self.find(frame, known)).mark
 
     async def confirm_writer(self) -> None:

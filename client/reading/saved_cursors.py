@@ -28,8 +28,6 @@ CHECKS_AT_ONCE: Final = 64
 
 
 class SavedCursor:
-    """The cursor `name` in an outbox file."""
-
     def __init__(self, file: OutboxOnDisk, name: str, history: History) -> None:
         self._file = file
         self._name = name
@@ -41,7 +39,6 @@ class SavedCursor:
         return self._file.confirm(self._name, session, seq)
 
     def confirm(self, message: Message | HistoryTrimmed) -> asyncio.Future[None]:
-        """Implement `Subscription.confirm`."""
         if isinstance(message, HistoryTrimmed):
             return self.save(message.session, message.first_available - 1)
         if message.stored_at_us and message.seq < WITNESS_SEQ_END:

@@ -32,7 +32,6 @@ class SelectedSessions(NamedTuple):
     unmatched: tuple[str, ...] = ()
 
     def has(self, session: str) -> bool:
-        """Return whether the session is selected."""
         if session in self.names:
             return True
         return bool(self.patterns and matcher(self.patterns)(session) and not session.startswith(HIDDEN))
@@ -42,13 +41,11 @@ class SelectedSessions(NamedTuple):
         return f"no session {'matches' if text in self.patterns else 'is named'} {text!r}"
 
     def check(self) -> None:
-        """Raise `UsageError` if a text selects nothing."""
         if self.unmatched:
             raise UsageError(f"{self.problem_of(self.unmatched[0])}: correct it or leave it out; `trilogue sessions` lists all")
 
 
 def has_wildcards(text: str) -> bool:
-    """Return whether the text may be a pattern."""
     return ("*" in text or "?" in text or "[" in text) and not text.startswith(HIDDEN)
 
 
@@ -82,7 +79,6 @@ async def select(history: History, texts: Sequence[str]) -> SelectedSessions:
 
 
 async def is_name(history: History, text: str) -> bool:
-    """Return whether the text is a name, and no pattern."""
     try:
         return not has_wildcards(text) or bool((await history.heads([text]))[text])
     except Forbidden, InvalidSession:
@@ -100,10 +96,7 @@ async def _other_match(links: Links, pattern: str, layout: Layout) -> str | None
 
 
 async def matches_in(links: Links, log: int, patterns: Iterable[str], enough: int | None = None) -> dict[str, SessionBounds]:
-    """Return the sessions of one log that match any of the patterns, and have messages.
-
-    A pattern's further sessions may be missing once its first ones by name have `enough` messages.
-    """
+    """Return one log's non-empty sessions that match. A pattern's list may end once its first names have `enough` messages."""
     found = {}
     for pattern in patterns:
         messages = 0

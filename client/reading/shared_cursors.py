@@ -37,18 +37,14 @@ _POSITION_NUMBERS: Final = 4, 4 + len(ChangePosition._fields)
 
 
 def slots_of(index: int, count: int) -> range:
-    """Return the hash slots of one of `count` shares or partitions."""
     return range(-(-index * SLOTS // count), -(-(index + 1) * SLOTS // count))
 
 
 def common(slots: range, others: range) -> range:
-    """Return the slots that are in both ranges."""
     return range(max(slots.start, others.start), min(slots.stop, others.stop))
 
 
 class ReaderShare(NamedTuple):
-    """Share `number` of `shares`."""
-
     number: int = 0
     shares: int = 1
 
@@ -107,7 +103,6 @@ class SharedCursor(NamedTuple):
 
     @property
     def text(self) -> str:
-        """The cursor as a text."""
         pieces = []
         for slots, start, partitions in self.pieces:
             if isinstance(start, SavedPosition):
@@ -164,7 +159,6 @@ def reshare(cursors: Iterable[str | None], shares: int) -> list[str]:
 
 
 def _all_shares(texts: Sequence[object]) -> list[SharedCursor]:
-    """Return the cursor of each share, in order."""
     count = len(texts)
     found: dict[int, SharedCursor] = {}
     for text in texts:

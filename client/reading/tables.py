@@ -17,10 +17,7 @@ from trilogue.wire import ReaderBatch
 
 
 class Tables(BulkReader):
-    """Reads tables for one client."""
-
     async def table(self, session: str, after: int, limit: int | None) -> pa.Table:
-        """Return up to `limit` messages of one session."""
         check_session(session)
         after = check_after(after)
         if limit is not None:

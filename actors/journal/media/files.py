@@ -49,10 +49,7 @@ _NAME = re.compile(r"journal-([0-9]{8,})\.trl")
 
 
 class FilesMedium:
-    """The log in `directory`. Each append is one `pwritev` and one `fdatasync`.
-
-    With a `reserve`, segments get shorter as the disk fills, and are then taken from the reserve, as drafts are.
-    """
+    """The log in `directory`. With a `reserve`, segments get shorter as the disk fills, and then come from the reserve."""
 
     def __init__(
         self, directory: Path, segment_bytes: int = DEFAULT_LIMITS.journal_file_bytes, reserve: ReserveFile | None = None
@@ -161,7 +158,6 @@ class FilesMedium:
     # ------------------------------------------------------------------ writing
 
     def resume(self, segment: int, end: int, *, cut: bool) -> None:
-        """Truncate the file if `cut` is set, and preallocate space up to the full segment size."""
         self.close()
         self._segment = segment
         self._zeroed_upto = 0
@@ -191,7 +187,6 @@ class FilesMedium:
         return size
 
     def append(self, segment: int, offset: int, buffers: Sequence[Buffer], total: int, following: int = 0) -> None:
-        """Append with one `pwritev` and one `fdatasync`. Creating a new file takes a few more syncs."""
         if segment != self._segment:
             self._begin(segment, buffers, total, total + following)
             return
@@ -330,7 +325,6 @@ class FileDraft:
         system_calls.sync_file(self._file.fileno())
 
     def sync(self, segment: int) -> int:
-        """Drop the file's cached pages and return its size in bytes."""
         fd = self._file.fileno()
         system_calls.drop_cached(fd)
         return os.fstat(fd).st_size
@@ -342,7 +336,6 @@ class FileDraft:
         return _corrupt(self._temporary, offset, what)
 
     def take_place(self) -> None:
-        """Rename the draft over the segment file, and sync the directory."""
         os.rename(self._temporary, self._path)
         self._replaced()
         self._file.close()
@@ -410,7 +403,6 @@ def _without_first(buffers: Sequence[Buffer], done: int) -> list[Buffer]:
 
 
 def _read_all(fd: int, path: Path, offset: int, size: int) -> bytes:
-    """Read exactly `size` bytes at `offset`. Raises `Corrupt` if that fails."""
     try:
         data = os.pread(fd, size, offset)
         while len(data) < size:

@@ -15,10 +15,8 @@ A store has these keys, all in one hash slot:
   allows. After that, the store still serves reads (`JournalFull`). Any other failure stops all writes (`JournalBroken`).
 - The server is checked every second. The process exits if the server was flushed, restored or made less durable, or if another
   process took ownership. The check uses each of the store's connections, so that the server does not close any of them as idle.
-- `witness.json` in the store's directory records what the server has acknowledged (`Witness`). If the server has less data, it
-  was restored from a backup or was a lagging replica, so the store may have lost data. A loss is also assumed if the witness
-  file is missing. The store must then raise its incarnation: `next_incarnation` holds the new number until that number is saved
-  in the store's identity.
+- A server that has less than its `Witness` was restored from a backup, or was a lagging replica. A missing witness counts as a
+  loss too. The store then saves `next_incarnation` in its identity.
 """
 
 import contextlib
@@ -139,7 +137,6 @@ class Witness(NamedTuple):
 
 
 def read_witness(directory: Path) -> Witness | None:
-    """Return the witness stored in `directory`, or None if it is missing or damaged."""
     try:
         line, _, crc = (directory / WITNESS).read_bytes().rpartition(b"\n")
         if int(crc, 16) != crc32(line):
@@ -159,7 +156,6 @@ def read_witness(directory: Path) -> Witness | None:
 
 
 def write_witness(directory: Path, witness: Witness, *, durably: bool) -> None:
-    """Atomically replace the witness file, syncing it if `durably` is set. Raises `OSError`."""
     line = json.dumps({"format": WITNESS_FORMAT, **witness._asdict()}).encode()
     temporary = directory / f"{WITNESS}.tmp"
     with open(temporary, "wb", opener=private) as file:
@@ -435,10 +431,7 @@ class RedisMedium:
     # ------------------------------------------------------------------ monitoring the server
 
     def reason_to_end(self, full: bool) -> str:
-        """Check the server and update `witness.json`.
-
-        If the process must restart, stop all writes and return the reason. Otherwise return "".
-        """
+        """Check the server and update `witness.json`. If the process must restart, stop all writes and return why."""
         reason = self._reason_to_end(full)
         if reason:
             self._stop(reason)

@@ -30,7 +30,6 @@ class RedisAddress(NamedTuple):
 
     @property
     def url(self) -> str:
-        """The URL in canonical form."""
         host = f"[{self.host}]" if ":" in self.host else self.host
         options = [f"replicas={self.replicas}"] if self.replicas else []
         options += [f"ca_file={quote(self.ca_file, safe=_PLAIN)}"] if self.ca_file else []

@@ -1,7 +1,6 @@
 """Connects to the Redis server or Redis Cluster node that holds a store's keys, and checks its settings.
 
 - A connection is never reused after a failure, because the outcome of the commands in flight is unknown.
-- An error reply from the server is returned as a response (`RedisErrorReply`), not raised.
 - No error message contains a user name or password.
 - A server is used only if it guarantees durability (`inspect_redis_server`): acknowledged writes are on its disk and stay
   there. The server must write an append-only file, and sync it before it responds. It must not skip syncs, evict keys or be a
@@ -381,7 +380,6 @@ GET_SYNC_SETTINGS: Final = ("CONFIG", "GET", "appendfsync", "no-appendfsync-on-r
 
 
 def not_durable_message(place: RedisAddress, problem: str) -> str:
-    """Return the error message for a server that is not durable because of `problem`."""
     return f"{place.shown} cannot guarantee durability: {problem}"
 
 

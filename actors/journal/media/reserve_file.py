@@ -33,8 +33,6 @@ SLACK_INODES: Final = 4
 
 
 class ReserveFile:
-    """The reserve of the store in `directory`. Thread-safe."""
-
     def __init__(self, directory: Path) -> None:
         self.draft_bytes = 0
         """The space that a running compaction occupies. It counts as a part of the reserve."""
@@ -96,10 +94,7 @@ class ReserveFile:
         return [self._directory / f".{FILE}-{number}" for number in range(1, RESERVE_INODES + 1)]
 
     def preallocate(self, fd: int, needed_bytes: int, wanted_bytes: int) -> int:
-        """Allocate a segment file, and return its size. It gets less than `wanted_bytes` if space is short.
-
-        Raises `OSError` if not even the reserve has `needed_bytes`.
-        """
+        """Allocate a segment file, and return its size. Raises `OSError` if not even the reserve has `needed_bytes`."""
         least = max(needed_bytes, min(wanted_bytes, SHORT_SEGMENT_BYTES))
         size = min(wanted_bytes, shutil.disk_usage(self._directory).free // 4)
         if size > least and _try_to_allocate(fd, 0, size):

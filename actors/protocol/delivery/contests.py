@@ -27,8 +27,6 @@ CONTESTS_MAX: Final = 8_192
 
 
 class Begun(NamedTuple):
-    """The last message and the last timer that a worker has begun in a session. The defaults stand for none."""
-
     seq: int = 0
     timer: str = ""
     due_us: int = 0
@@ -36,8 +34,6 @@ class Begun(NamedTuple):
 
 @dataclass(slots=True, eq=False)
 class Contest:
-    """A client's request, and what the workers have reported so far."""
-
     source: Any
     request: int
     group: str
@@ -106,7 +102,6 @@ class Contests:
         return [] if own else [*{question: None for worker in workers for question in worker.owed.values()}]
 
     def lost(self, source: Hashable, now_ms: int) -> None:
-        """Forget a closed connection."""
         if self._workers.pop(source, None) is not None:
             self._reconnected_ms = max(self._reconnected_ms, now_ms + self._limits.feed_tick_ms)
 

@@ -36,10 +36,7 @@ BATCH_SESSIONS_MIN = 64
 """Fewer sessions are better served by pages, which the subscriptions share."""
 UNKNOWN_HEAD = -1
 MESSAGE_COST_BYTES = 128
-"""The flow-control credit that a message costs in addition to its body and headers.
-
-This approximates a message's overhead in memory.
-"""
+"""The credit that a message costs beyond its body and headers: about its overhead in memory."""
 
 
 def cost_bytes(batch: ReaderBatch) -> int:
@@ -56,10 +53,7 @@ def cost_of_messages(messages: Sequence[Message]) -> int:
 
 
 class SubscribedEvent(NamedTuple):
-    """Add sessions and flow-control credit to a subscription, and create the subscription if it is new.
-
-    Each item of `sessions` is (name, seq to start after, last readable seq or `UNKNOWN_HEAD`). The list may be empty.
-    """
+    """Add credit and sessions, each (name, after, last readable seq or `UNKNOWN_HEAD`), to a subscription, which may be new."""
 
     source: Source
     subscription: int
@@ -69,8 +63,6 @@ class SubscribedEvent(NamedTuple):
 
 
 class CreditEvent(NamedTuple):
-    """The subscriber has granted more flow-control credit, in messages and bytes."""
-
     source: Source
     subscription: int
     messages: int
@@ -78,8 +70,6 @@ class CreditEvent(NamedTuple):
 
 
 class CommittedEvent(NamedTuple):
-    """These consecutive messages of one session have become readable."""
-
     batch: ReaderBatch
 
 
@@ -116,28 +106,20 @@ class BatchReadEvent(NamedTuple):
 
 
 class SourceBlockedEvent(NamedTuple):
-    """The send buffer of a subscriber's connection (`source`) is full."""
-
     source: Source
 
 
 class SourceUnblockedEvent(NamedTuple):
-    """A subscriber's connection (`source`) is writable again."""
-
     source: Source
 
 
 class Deliver(NamedTuple):
-    """Send these messages of one session to these subscriptions on the connection `source`."""
-
     source: Source
     subscriptions: list[int]
     batch: ReaderBatch
 
 
 class DeliverBatch(NamedTuple):
-    """Send these messages of many sessions to one subscription."""
-
     source: Source
     subscription: int
     batch: ReaderBatch
@@ -153,8 +135,7 @@ class EndSubscriptionEffect(NamedTuple):
 
 
 class ReadPage(NamedTuple):
-    """Read up to `messages` messages (about `size_bytes`) after seq `after`. The caller may skip the read once
-    `PartitionSubscriptions.awaits` is false for the page."""
+    """Read up to `messages` messages (about `size_bytes`) after seq `after`, if `PartitionSubscriptions.awaits` them."""
 
     session: str
     after: int
@@ -164,10 +145,7 @@ class ReadPage(NamedTuple):
 
 
 class ReadSessions(NamedTuple):
-    """Read the last seqs of these sessions, and any messages that follow their `afters` and fit the credit.
-
-    The caller may skip the read once `PartitionSubscriptions.awaits_batch` is false.
-    """
+    """Read the sessions' last seqs, and the messages after `afters` that fit the credit, if `awaits_batch` still holds."""
 
     source: Source
     subscription: int
@@ -191,8 +169,6 @@ type Effect = Deliver | DeliverBatch | EndSubscriptionEffect | ReadPage | ReadSe
 
 
 class _SubscriptionPosition:
-    """A subscription's position in one session."""
-
     __slots__ = ("at", "head", "is_short", "over", "reserved_bytes", "reserved_messages", "session", "subscription", "waits")
 
     def __init__(self, subscription: _Subscription, session: str, after: int, head: int) -> None:
@@ -237,8 +213,6 @@ class _Subscription:
 
 
 class PartitionSubscriptions:
-    """All subscriptions of one partition."""
-
     def __init__(self, page_messages_max: int, page_bytes_max: int, credit_bytes_max: int) -> None:
         self._page_messages_max = page_messages_max
         self._page_bytes_max = page_bytes_max
@@ -251,7 +225,6 @@ class PartitionSubscriptions:
         self.empty = True  # True if there are no subscriptions.
 
     def count(self, source: Source | None = None) -> int:
-        """Return the number of (subscription, session) pairs of the connection `source`, or of all connections if None."""
         return self._counts.get(source, 0) if source is not None else sum(self._counts.values())
 
     def behind(self) -> Iterator[tuple[str, int, bool]]:
@@ -266,21 +239,17 @@ class PartitionSubscriptions:
         )
 
     def has(self, source: Source, number: int) -> bool:
-        """Return whether the connection `source` has a subscription with this number."""
         return number in self._all.get(source, ())
 
     def sessions_of(self, source: Source, number: int) -> Collection[str]:
-        """Return the sessions that the given subscription follows."""
         subscription = self._all.get(source, {}).get(number)
         return subscription.positions if subscription is not None else ()
 
     @property
     def sessions(self) -> Collection[str]:
-        """The sessions that any subscription follows."""
         return self._by_session
 
     def followers(self, session: str) -> list[tuple[Source, int]]:
-        """Return (source, subscription number) for each subscription that follows the session."""
         return [*self._by_session.get(session, ())]
 
     def first_to_wait(self, session: str, after: int) -> Source:
@@ -288,16 +257,13 @@ class PartitionSubscriptions:
         return self._pages[(session, after)][0].subscription.source
 
     def awaits(self, session: str, after: int) -> bool:
-        """Return whether any subscription still waits for the page of `session` after seq `after`."""
         return any(not position.over for position in self._pages.get((session, after), ()))
 
     def awaits_batch(self, batch: ReadSessions) -> bool:
-        """Return whether the subscription that has requested the batch still waits for it."""
         subscription = self._all.get(batch.source, {}).get(batch.subscription)
         return subscription is not None and subscription.batch is batch
 
     def handle(self, event: Event) -> list[Effect]:
-        """Process one event and return the resulting effects."""
         match event:
             case CommittedEvent(batch):
                 return self._on_committed(batch)
@@ -323,7 +289,6 @@ class PartitionSubscriptions:
                 return self._request_pages(self._all.get(source, {}).values())
 
     def forget(self, source: Source, number: int | None = None) -> None:
-        """Remove the subscription `number` of the connection `source`, or all its subscriptions if `number` is None."""
         own = self._all.get(source, {})
         numbers = list(own) if number is None else [number] if number in own else []
         for subscription in [own.pop(number) for number in numbers]:

@@ -23,10 +23,7 @@ SHARED_PATTERNS_MAX: Final = 256
 
 
 def pack_patterns(group: str, patterns: Sequence[str]) -> bytes:
-    """Serialize the group and the patterns of a worker's handlers. They alone define its filter, whatever its slot is.
-
-    Every FEED repeats them, so the SessionActor only compares these bytes.
-    """
+    """Serialize what defines a worker's filter. Every FEED repeats it, so the SessionActor only compares these bytes."""
     packed: bytes = msgpack.packb([group, *sorted(patterns)], unicode_errors="surrogatepass")
     return packed
 

@@ -18,8 +18,6 @@ BULK_S: Final = 4.0
 
 
 class LightUsers:
-    """The recent activity of one SessionActor's connections."""
-
     def __init__(self) -> None:
         self._used_at: dict[Hashable, float] = {}
         self._bulk_until: dict[Hashable, float] = {}
@@ -27,7 +25,6 @@ class LightUsers:
         self._unaware: set[Hashable] = set()  # The heavy clients that know of no light user.
 
     def used(self, connection: Hashable, now_s: float) -> Collection[Any]:
-        """Record that the connection has sent or read something, and return the connections to notify."""
         self._used_at[connection] = now_s
         if not self._unaware or now_s <= self._bulk_until.get(connection, 0.0):
             return ()
@@ -39,7 +36,6 @@ class LightUsers:
         return now_s < self._any_bulk_until and now_s > self._bulk_until.get(connection, 0.0)
 
     def is_worker(self, connection: Hashable) -> None:
-        """Record that the connection belongs to a worker."""
         self._bulk_until[connection] = float("inf")
 
     def declares_bulk(self, connection: Hashable, now_s: float) -> bool:
@@ -53,7 +49,6 @@ class LightUsers:
         return False
 
     def lost(self, connection: Hashable) -> None:
-        """Forget a closed connection."""
         self._unaware.discard(connection)
         self._used_at.pop(connection, None)
         self._bulk_until.pop(connection, None)

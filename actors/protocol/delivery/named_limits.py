@@ -52,7 +52,6 @@ class WantedUse(NamedTuple):
 
     @property
     def is_renewal(self) -> bool:
-        """Whether this is a renewal."""
         return self.party.startswith(RENEWAL)
 
 
@@ -97,8 +96,6 @@ class _QueuedUse(NamedTuple):
 
 
 class _UseQueue:
-    """The waiting uses of one limit, in the order of their turns."""
-
     def __init__(self) -> None:
         self._turns = FairQueue[_QueuedUse]()
         self._by_session: dict[str, set[_QueuedUse]] = {}
@@ -193,7 +190,6 @@ class LimitTable:
                 del self._limits[name]
 
     def status(self, group: str, now_ms: int) -> list[LimitStatus]:
-        """Describe the group's limits that are in use."""
         found = []
         for name, limit in sorted(self._limits.items()):
             users = [one for one in limit.users.values() if one.source is not None and (one.spent or self._is_busy(one))]

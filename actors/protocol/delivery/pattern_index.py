@@ -117,8 +117,6 @@ class _Watch[Waiter: Hashable]:
 
 
 class PatternIndex[Waiter: Hashable]:
-    """The watches of one partition, whose last committed frame is `committed`. A watch must not miss a later commit."""
-
     def __init__(self, committed: int, idle_bytes_max: int = IDLE_BYTES_MAX) -> None:
         self._committed = committed
         self._idle_bytes_max = idle_bytes_max
@@ -155,7 +153,6 @@ class PatternIndex[Waiter: Hashable]:
         watch.waiters[waiter] = None
 
     def remove(self, filters: FilterKey, waiter: Waiter, now_ms: int) -> None:
-        """Remove a waiter that was added with these filters."""
         watch = self._watches[filters]
         del watch.waiters[waiter]
         if not watch.waiters:

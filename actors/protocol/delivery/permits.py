@@ -25,8 +25,6 @@ HOST_PARTITION: Final = 0
 
 
 class Grant(NamedTuple):
-    """Permits to send to a worker's connection."""
-
     source: Any
     name: str
     permits: int
@@ -98,7 +96,6 @@ class PermitTable:
         return self._grant(declared.name, [one for one in holders.values() if self._counts(one)])
 
     def lost(self, source: Hashable) -> None:
-        """Grant nothing more to a closed connection, and forget the disconnected workers whose permits no longer count."""
         for name, holders in [*self._holders.items()]:
             for worker, one in [*holders.items()]:
                 if one.source == source:

@@ -41,8 +41,6 @@ type Returned = dict[Any, list[tuple[str, int, bytes | None]]]
 
 
 class ResultLookup(NamedTuple):
-    """Instructs the SessionActor to look for these calls' results in the log, and to report them with `found`."""
-
     source: Any
     group: str
     session: str
@@ -50,8 +48,6 @@ class ResultLookup(NamedTuple):
 
 
 class StallNotice(NamedTuple):
-    """Instructs the SessionActor to tell a source of a call's stall, or with None, of its end."""
-
     source: Any
     session: str
     seq: int
@@ -79,8 +75,6 @@ class _AwaitedActor:
 
 
 class ResultWaiters:
-    """The waiting callers of one partition."""
-
     def __init__(self, can_receive: Callable[[Any], bool], waiters_max: int = FixedLimits.result_waiters_max) -> None:
         self._waiters_max = waiters_max
         self.stalls: list[StallNotice] = []  # What the SessionActor must still send.
@@ -136,7 +130,6 @@ class ResultWaiters:
         return [ResultLookup(source, group, session, new)] if new else []
 
     def is_waiting(self, source: Hashable, group: str, session: str, seq: int) -> bool:
-        """Return whether the source already waits for this call."""
         return (actor := self.actors.get(_commits_of(group, session))) is not None and source in actor.waiters.get(seq, ())
 
     def is_full(self, source: Hashable) -> bool:
@@ -202,7 +195,6 @@ class ResultWaiters:
             self._counts[lookup.source] -= self._remove(name, actor, lookup.source, seqs)
 
     def lost(self, source: Hashable) -> None:
-        """Forget a closed connection."""
         self.listeners.pop(source, None)
         if self._counts.pop(source, 0):
             for name, actor in [*self.actors.items()]:

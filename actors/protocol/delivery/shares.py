@@ -40,12 +40,10 @@ def share_of(session: str) -> int:
 
 
 def pack_shares(shares: int) -> bytes:
-    """Serialize a set of shares."""
     return shares.to_bytes(SHARES // 8, "little")
 
 
 def unpack_shares(packed: bytes) -> int:
-    """Deserialize a set of shares."""
     return int.from_bytes(packed, "little")
 
 

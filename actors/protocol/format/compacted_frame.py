@@ -103,10 +103,7 @@ def _unpacker_of(frame: bytes | memoryview) -> msgpack.Unpacker:
 
 
 def items_of(frame: bytes | memoryview) -> Iterator[tuple[list[Any], int, int]]:
-    """Yield (record as an array, byte offset in the frame, size in bytes) for each record of an intact frame.
-
-    A block yields each of its runs, all with the block's offset and size.
-    """
+    """Yield (array, offset, size in bytes) for each record of an intact frame. A block's runs all have the block's place."""
     unpacker = _unpacker_of(frame)
     at = records_at(frame)
     try:

@@ -37,8 +37,6 @@ assert _HEADER.size == HEADER_BYTES
 
 
 class Header(NamedTuple):
-    """A frame's header fields, in on-disk order."""
-
     magic: int
     version: int
     codec: int
@@ -68,17 +66,14 @@ class Header(NamedTuple):
 
 
 def version_in(header: bytes | memoryview) -> int:
-    """Return the version in a frame's header, without decoding or verifying the header."""
     return header[_VERSION_AT]
 
 
 def payload_bytes_in(header: bytes | memoryview) -> int:
-    """Return the payload size that a frame's header declares, without decoding or verifying the header."""
     return int.from_bytes(header[_PAYLOAD_BYTES], "little")
 
 
 def payload_crc_in(header: bytes | memoryview) -> int:
-    """Like `payload_bytes_in`, for the payload's CRC."""
     return int.from_bytes(header[_PAYLOAD_CRC], "little")
 
 
@@ -121,8 +116,7 @@ def encode_frame(
 
 
 def decode_header(data: bytes | memoryview, offset: int, frame_bytes_max: int) -> Header:
-    """Decode the header at `offset` without checking the payload. Raises `ProtocolError` for truncated data, a wrong magic,
-    version or CRC, or a length above `frame_bytes_max`."""
+    """Decode only the header at `offset`. Raises `ProtocolError` if it is damaged, or declares over `frame_bytes_max`."""
     if len(data) - offset < HEADER_BYTES:
         raise ProtocolError(f"a frame's header is truncated: {len(data) - offset} of {HEADER_BYTES} bytes")
     header: Header = _new(Header, _unpack(data, offset))
@@ -180,5 +174,4 @@ def decode_frame(data: bytes | memoryview, frame_bytes_max: int) -> Header:
 
 
 def payload_of(frame: bytes | memoryview, header: Header) -> memoryview:
-    """Return a zero-copy view of an intact frame's payload."""
     return memoryview(frame)[HEADER_BYTES : HEADER_BYTES + header.payload_bytes]

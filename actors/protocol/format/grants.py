@@ -71,7 +71,6 @@ def level_in(grant: Grant | NewLevel) -> Level:
 
 
 def after_in(grant: Grant) -> int:
-    """Return the last seq that the grant hides, or 0."""
     return 0 if isinstance(grant, str) else grant.after
 
 
@@ -88,7 +87,6 @@ def shown(grant: Grant) -> str | dict[str, Any]:
 
 
 def grants_session(member: object) -> str:
-    """Return the name of the session that holds the member's grants. Raises `InvalidSender`."""
     name = check_sender(member)
     if (size := len(name.encode())) > MEMBER_BYTES_MAX:
         raise InvalidSender(f"the name of a member with grants has {size} bytes in UTF-8: {MEMBER_BYTES_MAX} at most")
@@ -96,7 +94,6 @@ def grants_session(member: object) -> str:
 
 
 def restored_name(session: str) -> str:
-    """Return the true name of a grants session."""
     return session.rpartition("~")[0] + "~"
 
 
@@ -126,7 +123,6 @@ def change_of(write: object, after: object, moderate: object = False) -> Grant |
 
 
 def hidden_upto(changes: Mapping[str, Change]) -> dict[str, int]:
-    """Return the `after` of each change that sets one."""
     return {session: change.after for session, change in changes.items() if isinstance(change, PartialGrant)}
 
 
@@ -145,7 +141,6 @@ def change_bodies(changes: Mapping[str, Change]) -> list[bytes]:
 
 
 def ending_body(session: str) -> bytes:
-    """Return the message that revokes a session because it is deleted."""
     [body] = _bodies({session: None}, {"ended": 1})
     return body
 
@@ -236,11 +231,9 @@ class GrantTable:
 
     @property
     def is_bloated(self) -> bool:
-        """Whether the messages that were read are worth replacing by a snapshot."""
         return self.entries >= 2 * len(self.levels) + SLACK_ENTRIES
 
     def snapshot(self, sessions_max: int = MESSAGE_SESSIONS_MAX) -> list[bytes]:
-        """Return the messages of a snapshot of this complete table."""
         return [*_bodies(self.levels, {"upto": self.upto}, sessions_max)]
 
     def _applied(self, changes: dict[str, Change], snapshot_upto: object) -> Iterator[tuple[str, Grant | None]]:

@@ -210,10 +210,7 @@ def _stall_in(parked: Sequence[Any], claim: Sequence[Any]) -> Stall | None:
 
 
 def archive_identity_in(body: bytes) -> int:
-    """Return the identity under which a commit's actor archives its results, or 0 if the body has none.
-
-    The archive may also have results of a removed group of this name, which have another identity.
-    """
+    """Return the identity under which a commit's actor archives results, or 0. A removed group's results have another."""
     try:
         identity = msgpack.unpackb(body, strict_map_key=False)[ARCHIVE_FIELD][0]
     except ValueError, TypeError, LookupError, msgpack.UnpackException:
@@ -285,7 +282,6 @@ class Standing(NamedTuple):
     due_us: int = 0
 
     def without_actors(self) -> Standing:
-        """Hide which actors the call awaits, as from a caller that may not read its commits."""
         shown = ("actor" if one.startswith("actor:") else one for one in self.waits_for)
         return self._replace(waits_for=[*dict.fromkeys(shown)])
 

@@ -78,7 +78,6 @@ class ChildFilter:
         self._internal_name = lru_cache(CACHED_NAMES_MAX)(self._renamed)
 
     def note(self, sessions: Iterable[str]) -> None:
-        """Note sessions of the child."""
         for session in sessions:
             if (plain := plain_name(session)) is not session and plain not in self._digests:
                 self._digests.add(plain)
@@ -106,10 +105,7 @@ class ChildFilter:
         return handler_sessions.name_in_partition(name, self._partition, self._layout.partitions)
 
     def inherit(self, frame: bytes, crc: int | None = None) -> tuple[bytes, int]:
-        """Return the payload of the child's frame for an intact frame of its parent, and its `count_of`.
-
-        For a frame that is expanded from a span, `crc` is the original's CRC, or 0 if that is unknown.
-        """
+        """Return the payload and `count_of` of the child's frame. For a frame from a span, `crc` is the original's, or 0."""
         parts: list[list[Any]] = []
         crcs = [header_of(frame, ANY_FRAME_BYTES).header_crc if crc is None else crc]
         earlier: dict[int, int] = {}  # The `elsewhere` of the parent, if it has inherited this frame itself.
@@ -155,7 +151,6 @@ def messages_in(item: list[Any]) -> int:
 
 
 def counted_runs(records: Iterable[object]) -> Iterable[Run | TrimmedRun]:
-    """Yield a frame's runs. Runs without a session stand for messages that were folded, or are in other partitions."""
     elsewhere: dict[int, int] = {}
     runs = 0
     for record in records:

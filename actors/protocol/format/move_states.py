@@ -52,7 +52,6 @@ class MoveState(NamedTuple):
 
     @property
     def is_target(self) -> bool:
-        """Whether the partition waits for the end of a last round."""
         return self.stage in (MoveStage.RECEIVING, MoveStage.FINISHING)
 
     @property

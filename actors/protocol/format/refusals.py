@@ -51,7 +51,6 @@ class Code(IntEnum):
 
     @property
     def final(self) -> bool:
-        """True if the same request can never succeed."""
         return self >= Code.CONFLICTING_RETRY
 
 

@@ -86,7 +86,6 @@ class StoredKind(NamedTuple):
     moving: Moving = Moving.CARRIED
 
     def prefixes(self, group: str) -> list[str]:
-        """Return how the names of a group's sessions of this kind begin."""
         return [f"{self.prefix}{group}{suffix}" for suffix in self.suffixes]
 
     @property

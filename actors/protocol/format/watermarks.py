@@ -45,7 +45,6 @@ class Watermarks(NamedTuple):
         return [rule for rule in found if rule is not None and rule.upto > self.floor]
 
     def floor_of(self, session: str) -> int:
-        """Return the last frame up to which all of the session's messages are removed."""
         if not self.expiries:
             return self.floor
         return max((rule.upto for rule in self.rules_of(session) if not rule.kept), default=self.floor)
@@ -63,10 +62,7 @@ class Watermarks(NamedTuple):
         )
 
     def frames_since(self, earlier: Watermarks) -> list[range]:
-        """Return the frames in which EXPIRY rules may have removed messages since the watermarks were `earlier`.
-
-        The result is a list of disjoint, ascending ranges. It excludes the frames up to the FLOOR.
-        """
+        """Return the ascending ranges above the FLOOR in which EXPIRY rules may have removed messages since `earlier`."""
         known = {_shape(rules): rules for rules in earlier.expiries}
         moves = sorted(
             (known[_shape(rules)][k].upto if _shape(rules) in known else 0, rule.upto)

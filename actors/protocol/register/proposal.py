@@ -165,7 +165,6 @@ class Proposal:
         self._enter(self._goal)
 
     def start(self) -> list[Effect]:
-        """Start a round. Responses to earlier requests are ignored from now on."""
         require(self._phase is not _ProposalPhase.OVER, "an operation that is over does not begin again")
         if self._lookup is not None:
             return self._from_lookup(self._lookup.start())

@@ -103,7 +103,6 @@ class Ballots:
         self._n = 0
 
     def draw(self) -> Ballot:
-        """Return a new ballot that is higher than all ballots seen so far."""
         self._n += 1
         return Ballot(self._n, self._proposer)
 
@@ -152,7 +151,6 @@ class VoterSet(NamedTuple):
 
     @property
     def majority(self) -> int:
-        """The number of acceptors that must agree."""
         return len(self.acceptors) // 2 + 1
 
 
@@ -173,7 +171,6 @@ class KnownVoterSets:
 
 
 def founders_of(stores: Sequence[str]) -> tuple[str, ...]:
-    """Return the register's initial voters: the first three stores, or all of them if there are fewer."""
     return tuple(stores[:FOUNDERS])
 
 

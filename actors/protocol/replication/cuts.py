@@ -19,8 +19,6 @@ HOLD_MS_MAX: Final = 2_000
 
 
 class HoldEnd(NamedTuple):
-    """A writer's report at the end of a hold."""
-
     committed: int
     last_with_records: int  # The committed frames after this one are empty.
     is_confirmed: bool  # True if the writer has since shown that it has no successor.

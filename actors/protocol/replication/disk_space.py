@@ -78,7 +78,6 @@ def margin_bytes(total_bytes: int) -> int:
 
 
 def is_full(usage: DiskUsage, *, was_full: bool) -> bool:
-    """Return whether the store is full, which it stays until twice the margin is free."""
     margin = margin_bytes(usage.total_bytes)
     return usage.free_bytes < (2 * margin if was_full else margin)
 

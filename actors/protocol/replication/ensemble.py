@@ -55,8 +55,6 @@ TRAILING_REMEMBERED_MS: Final = 300_000
 
 
 class ReplicationOptions(NamedTuple):
-    """The target and minimum number of copies, the preferred order of stores, and the names of stores to drain."""
-
     copies: int
     min_copies: int
     order: tuple[str, ...]
@@ -120,8 +118,6 @@ def choose_replicas(
 
 
 class _ReplicaChoice:
-    """The steps of one call of `choose_replicas`, which describes the arguments."""
-
     def __init__(
         self,
         options: ReplicationOptions,
@@ -141,7 +137,6 @@ class _ReplicaChoice:
         self._spares = [one for key, one in up.items() if key not in unusable and one.name not in options.leaving]
 
     def failed_replicas(self) -> set[str]:
-        """Return the keys of the replicas that must leave in any case."""
         return {member.key for member in self._members if member.key in self._failed}
 
     def replaceable_replicas(self) -> set[str]:
@@ -174,7 +169,6 @@ class _ReplicaChoice:
         return left
 
     def with_spares(self, staying: list[Replica], leaving: Collection[str]) -> list[Replica]:
-        """Add the best spare stores until there are `copies` replicas, or no spares are left."""
         wanted = [*staying]
         spares = [*self._spares]
         # Avoid the machines of slow stores: they may have lost power.
@@ -275,8 +269,6 @@ def move_between(members: Sequence[Replica], wanted: Sequence[Replica]) -> Repli
 
 
 class StallDetector:
-    """One writer's view of its replicas' progress. Stores are identified by key."""
-
     def __init__(self, limits: Limits, silent: Iterable[tuple[str, int]] = ()) -> None:
         self.stalled: dict[str, int] = {}  # {store: time in ms at which it was marked}
         self.trailing: dict[str, int] = {}

@@ -7,7 +7,6 @@ Pure. A `LogWriter` lives for one epoch and starts where ``takeover`` ends. Stor
   #1591).
 - *Fixed frames.* A frame's bytes never change and a frame is never withdrawn: a replica that reconnects is sent the same frame
   again.
-- *Window.* At most `frames_in_flight_max` frames are uncommitted.
 - *Joining.* A store becomes a replica in steps (``ensemble`` chooses the store). First, the store joins and receives every new
   frame. When it holds all frames that an earlier epoch may have committed (`open_at`), commits start to wait for it too. When
   it holds all committed frames, a compare-and-set records the new ensemble. The new replica therefore has every frame since its
@@ -117,7 +116,6 @@ class LogWriter:
             self.open_at = self.last_index
 
     def _adopt(self, record: PartitionRecord, version: int) -> None:
-        """Go on with a record that the register has confirmed."""
         self.record = record
         self.version = version
         # The fewest copies of any committed frame. Old frames count too, because a retry's ack may be for an old message.
@@ -138,7 +136,6 @@ class LogWriter:
 
     @property
     def missing(self) -> list[str]:
-        """The names of the replicas that are disconnected or not fenced yet."""
         return [member.name for member in self.members if member.key not in self.connected]
 
     @property
@@ -177,7 +174,6 @@ class LogWriter:
 
     @property
     def spares(self) -> list[str]:
-        """The names of the stores that could become replicas."""
         unfit = {*(member.key for member in self.members), *self._bad, *self._without_room}
         return [member.name for key, member in self._up.items() if key not in unfit]
 
@@ -253,10 +249,7 @@ class LogWriter:
         return frame
 
     def stored(self, store: str, epoch: int, upto: int, crc: int) -> int:
-        """Record that a store has confirmed all frames up to `upto`. Return the last committed frame, or 0 if it is unchanged.
-
-        While `changing` is true, call `go_on` afterwards.
-        """
+        """Note a confirmation. Return the last committed frame, or 0 if unchanged. While `changing`, call `go_on` next."""
         votes = self._votes
         held = votes.get(store)
         if held is None:

@@ -37,8 +37,6 @@ class Replica(NamedTuple):
 
 
 class Range(NamedTuple):
-    """A range of frames, from `first` up to the start of the next range, that is stored on all of `members`."""
-
     first: int
     members: tuple[Replica, ...]
 
@@ -55,7 +53,6 @@ def record_key(partition: int) -> str:
 
 
 def register_keys(layouts: Layouts) -> tuple[str, ...]:
-    """Return all keys that the register must keep."""
     return *map(record_key, layouts.logs), *([decision_key(layouts)] if layouts.is_copying else [])
 
 
@@ -98,7 +95,6 @@ def encode_record(record: PartitionRecord) -> bytes:
 
 
 def decode_record(data: bytes) -> PartitionRecord:
-    """Decode the output of `encode_record`. Raises `ProtocolError`."""
     try:
         fields = msgpack.unpackb(data, use_list=True, raw=False)
     except (ValueError, TypeError, msgpack.exceptions.UnpackException) as error:

@@ -41,8 +41,6 @@ class Inspect(NamedTuple):
 
 
 class InspectedEvent(NamedTuple):
-    """The store has reported its highest epoch and last frame of the partition."""
-
     store: str
     view: StoreView
 

@@ -31,8 +31,6 @@ RELAPSE_MS_MAX: Final = 3_600_000
 
 
 class DiskReport(NamedTuple):
-    """How long a store's synced writes take."""
-
     median_us: int
     latest_us: int
     latest_net_us: int
@@ -88,7 +86,6 @@ class SlowDisks:
                     self._acquit(store, now_ms)
 
     def avoided(self, replicas: Collection[str]) -> set[str]:
-        """Return the stores that should not be replicas."""
         return {*self.slow, *self.suspects.difference(replicas)}
 
     def _convict(self, store: str, now_ms: int) -> None:

@@ -42,11 +42,7 @@ class RecordReadEvent(NamedTuple):
 
 
 class HeartbeatReportEvent(NamedTuple):
-    """A store's report about the heartbeats of the writer of `epoch`.
-
-    `silent_ms` is the time since the last heartbeat, or -1 if the writer is disconnected. `patience_ms` is the timeout for that
-    writer's heartbeats.
-    """
+    """The writer of `epoch` was last heard `silent_ms` ago, or is disconnected (-1). `patience_ms` is the store's timeout."""
 
     store: str
     epoch: int
@@ -131,8 +127,6 @@ class _TakeoverPhase(Enum):
 
 
 class Takeover:
-    """One writer's attempt to take over a partition. Call `begin` first."""
-
     def __init__(
         self, *, log_id: int, partition: int, writer: str, address: str, options: ReplicationOptions, limits: Limits
     ) -> None:
@@ -165,7 +159,6 @@ class Takeover:
 
     @property
     def waiting_for(self) -> list[str]:
-        """The names of the disconnected replicas that the takeover is waiting for."""
         if self._phase not in (_TakeoverPhase.LISTEN, _TakeoverPhase.FENCE):
             return []
         return [member.name for member in self._members if member.key not in self._up]
@@ -235,7 +228,6 @@ class Takeover:
         return []
 
     def _is_last_replica(self, member: Replica) -> bool:
-        """Return whether the store, under any incarnation, is a replica of the record's newest frame range."""
         return any(member.store == one.store for one in self._members)
 
     def _reachable(self) -> list[Replica]:

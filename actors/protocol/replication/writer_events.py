@@ -109,10 +109,7 @@ class IdleEvent(NamedTuple):
 
 
 class WriterTickEvent(NamedTuple):
-    """A timer event, sent every `tick_ms`. `now_ms` is the time since this process started connecting to its stores.
-
-    While the log is idle, the interval is `writer_rest_ping_ms`, and an extra tick precedes each event of another type.
-    """
+    """A tick (``replication.replicated_log``). `now_ms` counts from when this process began to connect to its stores."""
 
     now_ms: int
 
@@ -139,8 +136,7 @@ class SendFenceEffect(NamedTuple):
 
 
 class SendJoinEffect(NamedTuple):
-    """Request the store to become a replica from frame `first`. `intervals` are the frames that the partition record lists for
-    the store. The response is `JoinedEvent`."""
+    """Ask the store to be a replica from frame `first`, and to keep the recorded `intervals`. The response is `JoinedEvent`."""
 
     store: str
     number: int
@@ -196,8 +192,6 @@ type Effect = (
 
 
 class Frame(NamedTuple):
-    """A frame that is kept in memory, because the writer may still have to send it."""
-
     frame_index: int
     crc: int
     data: bytes

@@ -47,7 +47,6 @@ class TwoEndedArray[Item]:
 
     @property
     def last(self) -> Item:
-        """The last item. The array must not be empty."""
         return self._back[-1] if self._back else self._front[0]
 
     def put_behind(self, row: TwoEndedArray[Item]) -> None:
@@ -138,7 +137,6 @@ class FrameTable:
         return end + self._rows[span] - self._first_row - row
 
     def add(self, left: int, right: int, frames: int = 1) -> None:
-        """Append one row for this many frames."""
         self.left.append(left)
         self.right.append(right)
         if frames > 1:

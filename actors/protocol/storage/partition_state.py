@@ -72,7 +72,6 @@ class FrameChain:
 
     @property
     def last(self) -> int:
-        """The index of the last frame, or `first - 1` if the chain is empty."""
         return self.first + len(self.table) - 1
 
     @property
@@ -81,7 +80,6 @@ class FrameChain:
         return self.crcs.last if len(self.crcs) else self.prev_crc
 
     def link_at(self, index: int) -> Link:
-        """Return the place of a frame, or of the span that has it."""
         first, last = self.table.bounds(index - self.first)
         row = self.table.row_of(last)
         return Link(self.first + first, self.first + last, self.crcs[row - 1] if row else self.prev_crc, self.crcs[row])
@@ -174,7 +172,6 @@ class PartitionState:
         return piece if index <= piece.last else None
 
     def link_at(self, index: int) -> Link | None:
-        """Return the place of the frame at `index` or of its span, or None if the store does not hold that frame."""
         piece = self._piece_with(index)
         return piece.link_at(index) if piece is not None else None
 
@@ -201,7 +198,6 @@ class PartitionState:
         return crc == header.header_crc if crc is not None else piece.epoch_at(header.index) == header.epoch
 
     def answer(self) -> FenceResponse:
-        """Describe the store's frames for the writer that has just fenced it."""
         chain = self.chain
         base, last = chain.first, self.last_index
         first = max(base, min(self.committed_upto, last))
@@ -318,10 +314,7 @@ class PartitionState:
         return (piece.crc_at(link.first - 1), piece.crc_at(link.last)) == (link.prev_crc, link.crc)
 
     def run_problem(self, first: int, prev_crc: int, epochs: array[int], crcs: array[int]) -> str:
-        """Return why these consecutive frames cannot be accepted next, or "" if they can.
-
-        The caller must ensure that no frame claims to be committed already (its `committed_upto` must be below its index).
-        """
+        """Return why these consecutive frames cannot be next, or "". Each one's `committed_upto` must be below its index."""
         return self.problem(_FIRST._replace(index=first, prev_crc=prev_crc, epoch=epochs[0], header_crc=crcs[0]))
 
     def take_run(self, first: int, prev_crc: int, committed_upto: int, epochs: array[int], crcs: array[int]) -> None:
@@ -340,7 +333,6 @@ class PartitionState:
         self.committed_upto = max(self.committed_upto, committed_upto)
 
     def _supersede(self, header: Header) -> None:
-        """Truncate the chain at this frame's index, so that the frame can be appended."""
         problem = self.problem(header)
         require(not problem, problem)
         self.chain.table.cut(header.first - self.chain.first)
@@ -349,8 +341,7 @@ class PartitionState:
     # ------------------------------------------------------------------ joins and older frames
 
     def join(self, number: int, first: int, prev_crc: int, intervals: Iterable[Interval]) -> list[Interval] | None:
-        """Restart the chain at `first` for a JOIN. Return the intervals of the frames that remain, or None if no frame
-        was removed."""
+        """Restart the chain at `first` for a JOIN. Return the intervals that remain, or None if no frame was removed."""
         require(number > self.joins, "join {} of epoch {} comes after join {}", number, self.fence.epoch, self.joins)
         self.joins = number
         self.certain = True
@@ -473,8 +464,7 @@ class PartitionState:
         return True
 
     def fill_run(self, first: int, prev_crc: int, committed_upto: int, epochs: array[int], crcs: array[int]) -> None:
-        """Accept several consecutive backfilled frames. They must lie above all `older` frames and end just before the chain,
-        which must not be empty. `committed_upto` is the highest `committed_upto` in their headers."""
+        """Like `take_run`, for backfilled frames. They must lie above all `older` ones, just before a non-empty chain."""
         piece = FrameChain(first, prev_crc, TwoEndedArray(crcs), TwoEndedArray(epochs))
         is_above = not self.older or self.older[-1].last < first
         require(is_above and (piece.last, piece.last_crc) == self.lacks, "frames from {} on do not lead to the base", first)

@@ -2,14 +2,11 @@
 
 ``partition_state`` has the rules for a single partition's frames.
 
-- A store obeys only the writer that it is fenced to. It accepts a fence with a higher epoch, or a repetition of its current
-  fence. A JOIN, which asks the store to become a replica, also acts as a fence. A writer numbers its JOINs. The store applies
-  each number once, and refuses a number below the latest.
+- A store obeys only the writer that it is fenced to, by a FENCE or by a JOIN. It refuses a JOIN below the latest number.
 - If a writer resends a frame that the store already has, the store confirms it.
 - A store confirms frames, and responds to FENCE, JOIN or FILL, only when all earlier journal writes are on disk (`after_sync`).
 - A frame's `committed_upto` marks only that frame's own predecessors as committed, not other frames with the same indexes.
-- A store that has lost data is uncertain of what it held until the next JOIN. If an uncertain store lacks a frame, that does
-  not prove that it never had the frame (BookKeeper BP-46, #2908; ``partition_state``, *uncertainty*).
+- If an *uncertain* store lacks a frame, that does not prove that it never had it (BookKeeper BP-46, #2908).
 """
 
 from collections.abc import Iterable
@@ -43,8 +40,7 @@ class WriteFence(NamedTuple):
 
 
 class WriteJoin(NamedTuple):
-    """Append a record of a JOIN request to the journal. Of the frames below `first`, only those in `kept` remain. If `kept` is
-    None, no frame is removed. The store's contiguous log then starts at frame `base`."""
+    """Append a JOIN to the journal. The log then starts at `base`. Below `first`, only `kept` remains, unless that is None."""
 
     partition: int
     fence: Fence
@@ -80,8 +76,6 @@ type Effect = Write | RespondEffect
 
 
 class StoreState:
-    """The state of all partitions on one store. The `replay_…` methods rebuild it from the journal."""
-
     def __init__(self, log_id: int, limits: Limits) -> None:
         self.partitions: dict[int, PartitionState] = {}
         self._log_id = log_id
@@ -103,7 +97,6 @@ class StoreState:
         return state
 
     def view(self, partition: int) -> StoreView:
-        """Return the partition's highest epoch and last frame index, as the response to INSPECT."""
         state = self.partition(partition)
         return StoreView(state.highest_epoch, state.last_index)
 
@@ -196,8 +189,7 @@ class StoreState:
         return [*effects, self._answer(event, self.lacks(event.partition))]
 
     def lacks(self, partition: int) -> list[int]:
-        """Return the response to LACKS and FILL: [base, index, crc]. The contiguous log starts at frame `base`. `index` and
-        `crc` identify the next frame to backfill, and are 0 if there is none."""
+        """Return [base, index, crc]: where the unbroken log starts, and the next frame to backfill, or zeros."""
         state = self.partition(partition)
         return [state.base, *(state.lacks or (0, 0))]
 

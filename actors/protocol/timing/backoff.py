@@ -18,24 +18,17 @@ from trilogue.actors.protocol.limits import RECONNECT_JITTER, RECONNECT_MS, REGI
 
 
 def retry_after_s(tries: int, jitter: float = 0.0) -> float:
-    """Return the delay in seconds before a message is resubmitted. `tries` counts its earlier resubmissions.
-
-    `jitter` in [0, 1) lengthens the delay by up to 20 %, so that clients that were refused together do not retry together.
-    """
+    """Return the delay after `tries` resubmissions. `jitter` adds up to 20 %, so that clients do not retry together."""
     return _step_s(RETRY_MS, tries) * (1.0 + RETRY_JITTER * jitter)
 
 
 def reconnect_after_s(attempt: int, jitter: float) -> float:
-    """Return the delay in seconds before connection attempt number `attempt`. Attempt 0 has no delay.
-
-    `jitter` in [0, 1) shortens the delay by up to 50 %, so that the clients of a restarted process do not reconnect together.
-    """
+    """Return the delay before this attempt, 0 for the first. `jitter` takes off up to 50 %, to spread a process's clients."""
     return _step_s(RECONNECT_MS, attempt) * (1.0 - RECONNECT_JITTER * jitter)
 
 
 def register_after_s(fruitless: int, jitter: float, limits: Limits) -> float:
-    """Return the delay in seconds after a failed register round. `fruitless` counts the earlier failed rounds. `jitter`
-    shortens the delay by up to 80 %."""
+    """Return the delay after a failed register round that follows `fruitless` others. `jitter` takes off up to 80 %."""
     longest_ms = min(limits.register_backoff_longest_ms, limits.register_backoff_ms << min(fruitless + 1, 16))
     return longest_ms / 1000 * (1.0 - REGISTER_JITTER * jitter)
 
@@ -55,7 +48,6 @@ class ReconnectPacer:
         self._jitter = 0.0
 
     def wait_s(self, now: float) -> float:
-        """Return the seconds until the next attempt is allowed; zero or less means immediately."""
         return self._began_at + reconnect_after_s(self._unanswered, self._jitter) - now
 
     def began(self, now: float, jitter: float) -> None:
@@ -65,5 +57,4 @@ class ReconnectPacer:
         self._unanswered += 1
 
     def answered(self) -> None:
-        """Reset the delay, because a response from the system shows that the network works."""
         self._unanswered = 0

@@ -51,8 +51,6 @@ class AwakeTime:
 
 
 class FailureDetector:
-    """Tracks the heartbeats of one peer, which normally sends one every `sign_every_ms`."""
-
     __slots__ = (
         "_delay_ms",
         "_delay_ms_before",
@@ -114,8 +112,6 @@ class HeartbeatTargets:
 
 
 class ResponseTime:
-    """A moving average of the time until a response."""
-
     __slots__ = ("seconds",)
 
     def __init__(self) -> None:

@@ -72,8 +72,6 @@ class _PendingJump(NamedTuple):
 
 
 class SteadyClock:
-    """A machine's wall clock with short-lived jumps filtered out."""
-
     def __init__(self, wall_us: int, boot_us: int, limits: Limits) -> None:
         self._stands_us = limits.clock_stands_ms * 1000
         self._tolerance_us = limits.clock_tolerance_ms * 1000
@@ -84,7 +82,6 @@ class SteadyClock:
 
     @property
     def jump_us(self) -> int:
-        """The size of a wall clock jump that has not been accepted yet, or 0 if there is none."""
         return self._pending_jump.offset_us - self._offset_us if self._pending_jump is not None else 0
 
     def read(self, wall_us: int, boot_us: int) -> ClockReading:
@@ -106,8 +103,6 @@ class SteadyClock:
 
 
 class LogClock:
-    """The log time of one partition writer, starting when the writer opens the log."""
-
     def __init__(self, last_us: int, jumps: Times, reading: ClockReading, boot_us: int, limits: Limits) -> None:
         """Start from the time of the log's last record, the logged clock jumps, and the median of the stores' clocks."""
         clock_us, from_us, to_us = reading
@@ -123,7 +118,6 @@ class LogClock:
         self._follow(max(last_us, clock_us), clock_us, boot_us)
 
     def now_us(self, boot_us: int) -> int:
-        """Return the current log time, which never goes backwards."""
         passed_us = boot_us - self._boot_us
         if self._ahead_us:
             passed_us -= min(self._ahead_us, passed_us // AHEAD_SLOWER)
@@ -136,10 +130,7 @@ class LogClock:
         return self.now_us(boot_us) - boot_us - self._offset_us
 
     def look(self, clock_us: int, boot_us: int) -> ClockJumps | None:
-        """Synchronize with the stores' time `clock_us`.
-
-        Return a `ClockJumps` record if there is a new clock jump. The caller must log that record before any other.
-        """
+        """Follow the stores' time. Return the record of any new clock jump, which the caller must log before all others."""
         if clock_us >= self._unset_before_us and abs(clock_us - boot_us - self._offset_us) > self._tolerance_us:
             now_us = self.now_us(boot_us)
             if clock_us > now_us:
@@ -151,7 +142,6 @@ class LogClock:
         return ClockJumps(JUMPS, tuple(self._jumps), self.now_us(boot_us))
 
     def _follow(self, log_us: int, clock_us: int, boot_us: int) -> None:
-        """Set the log time to `log_us`, and follow the stores' clocks from there."""
         self._log_us = log_us
         self._boot_us = boot_us
         self._offset_us = clock_us - boot_us

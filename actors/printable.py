@@ -1,14 +1,18 @@
 """Makes users' text safe to print on a terminal, and leaves emoji sequences and all scripts intact.
 
-`printable_text` alone decides what is escaped. Commands reach it through ``cluster.terminal`` and ``cli.console``, and log
-lines through ``log_records``.
+`printable_text` alone decides what is escaped. Commands reach it through ``cluster.terminal`` and ``cli.console``, and
+trilogue's loggers through `escape_own_records`. That is part of creating a record, so it needs nothing from a log call, and
+applies to whichever handlers a program has configured. A filter could not do this, because a logger's filters do not see the
+records of its child loggers. Records of other loggers are left alone.
 """
 
 import base64
+import contextlib
+import logging
 import re
 import unicodedata
 from collections.abc import Callable
-from typing import Final
+from typing import Any, Final
 
 _UNSAFE_CATEGORIES: Final = ("Cc", "Cf", "Cs", "Zl", "Zp")
 # Emoji sequences, Persian, Indic scripts, Thai, Mongolian and right-to-left text need these joiners, spaces and marks. They are
@@ -20,6 +24,7 @@ _VISIBLE_SIGNS: Final = "\u0600\u0601\u0602\u0603\u0604\u0605\u06dd\u070f\u0890\
 _REGION_FLAG: Final = "\U0001f3f4[\U000e0030-\U000e0039\U000e0061-\U000e007a]{3,7}\U000e007f"
 _CANDIDATE: Final = re.compile(f"{_REGION_FLAG}|[^ -~]")
 _CONTINUATION: Final = "\n  | "
+_ORIGINAL: Final = "_trilogue_message"
 
 
 def _python_escape(character: str) -> str:
@@ -54,3 +59,34 @@ def text_or_base64(data: bytes, base64_key: str = "base64") -> dict[str, str]:
 
 def _takes_joiner(character: str) -> bool:
     return not character.isascii() and unicodedata.category(character) not in (*_UNSAFE_CATEGORIES, "Zs")
+
+
+def escape_own_records() -> None:
+    create = logging.getLogRecordFactory()
+
+    def create_escaped(*args: Any, **kwargs: Any) -> logging.LogRecord:
+        record = create(*args, **kwargs)
+        if (record.name or "").partition(".")[0] == "trilogue":
+            escape_record(record)
+        return record
+
+    logging.setLogRecordFactory(create_escaped)
+
+
+def escape_record(record: logging.LogRecord) -> bool:
+    """Escape the record's message and traceback, unless that has been done. Returns True, so that it can serve as a filter."""
+    if not hasattr(record, _ORIGINAL):
+        with contextlib.suppress(Exception):  # The handler reports a message that cannot be formatted.
+            message = record.getMessage()
+            # Other records keep their template and arguments, by which error trackers group them.
+            if (escaped := printable_block(message)) != message:
+                setattr(record, _ORIGINAL, message)
+                record.msg, record.args = escaped, ()
+    if record.exc_info and not record.exc_text:
+        record.exc_text = printable_block(logging.Formatter().formatException(record.exc_info))
+    return True
+
+
+def original_message(record: logging.LogRecord) -> str:
+    """Return the record's message without escapes, for a format that has its own."""
+    return getattr(record, _ORIGINAL, None) or record.getMessage()

@@ -70,15 +70,15 @@ from trilogue.client.calls.methods import ActorMethod, CallHandle, SyncActorMeth
 from trilogue.client.calls.one_way import ChildHandle
 from trilogue.client.calls.pending_schedules import ScheduledCall
 from trilogue.client.calls.references import ActorRef, SyncActorRef
+from trilogue.client.calls.tracer import disable_tracing, enable_tracing
 from trilogue.client.client import Client
 from trilogue.client.connection.state import ClientState
 from trilogue.client.direct.read_positions import UnreadCount
+from trilogue.client.reading.cursors import reshare
 from trilogue.client.reading.following import PatternSubscription
-from trilogue.client.reading.shared_cursors import reshare
 from trilogue.client.reading.subscriptions import Subscription
 from trilogue.client.rooms import Member, RoomSummary
 from trilogue.client.sync import SyncClient, SyncPatternSubscription, SyncSubscription
-from trilogue.client.tracing import disable_tracing, enable_tracing
 from trilogue.values.collections.durable_dict import DurableDict
 from trilogue.values.collections.durable_list import DurableList
 

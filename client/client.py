@@ -41,7 +41,7 @@ from trilogue.actors.protocol.name_filter import NameFilter
 from trilogue.actors.protocol.plain_numbers import plain_number
 from trilogue.actors.protocol.retention_policy import RetentionPolicy, policy_in
 from trilogue.actors.runtime.tasks import Tasks, Timer, shielded
-from trilogue.client import program_end, tracing
+from trilogue.client import program_end
 from trilogue.client.calls import tracer
 from trilogue.client.calls.references import ActorRef, new_reference
 from trilogue.client.calls.unfinished import ClientExpressions
@@ -52,12 +52,10 @@ from trilogue.client.connection.discovery import DiscoveredSystem, find
 from trilogue.client.connection.links import Links
 from trilogue.client.connection.outbox_system import OutboxSystem
 from trilogue.client.connection.queries import SEQ_MAX, START, Since, check_count
-from trilogue.client.connection.restores import RESTORED
-from trilogue.client.connection.routes import OtherSystem, Routes
+from trilogue.client.connection.routes import RESTORED, OtherSystem, Routes
 from trilogue.client.connection.state import ClientState, ClientStateTracker, States
-from trilogue.client.direct.batches import bodies_of, erase_sent_by
+from trilogue.client.direct.mutation_requests import bodies_of, erase_sent_by
 from trilogue.client.direct.read_positions import UnreadCount
-from trilogue.client.handler_writes import check_write, running_handler
 from trilogue.client.named_readers import NamedSubscription, forget_reader
 from trilogue.client.outbox import bulk_input
 from trilogue.client.outbox.bulk_input import Keys, ManyMessages, Messages, Senders
@@ -69,15 +67,14 @@ from trilogue.client.outbox.outbox import Outbox
 from trilogue.client.outbox.partition_flow import PartitionFlow
 from trilogue.client.outbox.sqlite_file import OutboxOnDisk
 from trilogue.client.outbox.submit_pacing import Pacer
-from trilogue.client.ownership import CLOSED, LOOP_ENDED, NOT_OPEN, ClientOwner, new_loop
+from trilogue.client.ownership import CLOSED, LOOP_ENDED, NOT_OPEN, ClientOwner, check_write, new_loop, running_handler
 from trilogue.client.parts import ClientParts
 from trilogue.client.paths import absolute_data_path
 from trilogue.client.reading.bulk import PartitionStores
-from trilogue.client.reading.following import OnTrimmed, PatternSubscription
-from trilogue.client.reading.lanes import lag_of
+from trilogue.client.reading.cursors import SharedCursor
+from trilogue.client.reading.following import OnTrimmed, PatternSubscription, lag_of
 from trilogue.client.reading.listing import list_sessions
 from trilogue.client.reading.pattern_source import check_patterns
-from trilogue.client.reading.shared_cursors import SharedCursor
 from trilogue.client.reading.subscriptions import MissedMessages, OnChange, Sessions, Subscription
 from trilogue.client.rooms import Member, RoomSummary, create_room, members, rooms, unread_counts
 from trilogue.commits.calls.call_messages import ActorId
@@ -136,7 +133,7 @@ class Client:
                 raise UsageError(f"{name}={seconds!r}: pass 0 or more seconds, as a number")
         if outbox_moved_to is not None and (outbox is None or not isinstance(outbox_moved_to, str) or not outbox_moved_to):
             raise UsageError(f"outbox_moved_to={outbox_moved_to!r}: pass the id of a system, together with outbox=FILE")
-        tracing.apply_environment()
+        tracer.apply_environment()
         self._moved_to = outbox_moved_to
         self._sender = check_sender(sender) if sender is not None else None
         self._path = str(absolute_data_path(outbox)) if outbox is not None else None
@@ -507,7 +504,7 @@ class Client:
         a list, each session's rows are together and in order, and trimmed messages are omitted. `UsageError` is then raised for
         `after`, for a text that selects no session, and for a session's name that also matches others as a pattern.
         """
-        from trilogue.client.direct.message_tables import table_of  # Arrow is slow to load.
+        from trilogue.client.reading.tables import table_of  # Arrow is slow to load.
 
         return await table_of(parts_of(self).history, parts_of(self).tables, plain_text(session), after, limit)
 
@@ -1098,7 +1095,7 @@ class Client:
             raise Unavailable(f"{text}; see `trilogue status`, or pass outbox=FILE to have messages sent later") from None
 
     def _on_restored(self) -> None:
-        """Close the client, because the system was restored (``connection.restores``)."""
+        """Close the client, because the system was restored (``connection.routes``)."""
         owner = self._owner
         if not owner.is_open:
             return

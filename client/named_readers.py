@@ -18,9 +18,8 @@ from trilogue.actors.status import ReaderStatus
 from trilogue.client.commit_io.partition_io import Partition, with_all_partitions
 from trilogue.client.connection.queries import START
 from trilogue.client.parts import ClientParts
-from trilogue.client.reading.following import PatternSubscription
-from trilogue.client.reading.lanes import lag_of
-from trilogue.client.reading.shared_cursors import ReaderShare, SharedCursor
+from trilogue.client.reading.cursors import ReaderShare, SharedCursor
+from trilogue.client.reading.following import PatternSubscription, lag_of
 
 REPORT_S: Final = 5.0
 LAST_REPORT_S_MAX: Final = 2.0

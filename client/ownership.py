@@ -1,17 +1,20 @@
-"""Rejects calls to a client from any process, thread or event loop other than the one that opened it.
+"""Rejects the calls that a client must not get: from another process, thread or event loop, or from a handler's own code.
 
 A fork copies clients and connections, but not their threads. The copies do not work in the child, and closing them there would
 harm the parent.
 
 `pid` caches `os.getpid()`, to save a system call in each check (50 ns, or 500 ns in some containers).
+
+A handler may write through a client only in its steps, because each attempt would repeat any other write.
 """
 
 import asyncio
 import atexit
 import os
 import sys
+from contextvars import ContextVar
 from threading import get_ident
-from typing import Any
+from typing import Any, Final, Protocol
 
 from trilogue.actors.protocol.errors import ClientClosed, TrilogueError, UsageError
 
@@ -101,3 +104,17 @@ class ClientOwner:
     @property
     def is_inherited(self) -> bool:
         return self.pid is not None and self.pid != pid
+
+
+class RunningHandler(Protocol):
+    def check_write(self, what: str) -> None:
+        """Raise `UsageError` unless the running code may make this write through a client."""
+
+
+running_handler: Final = ContextVar[RunningHandler | None]("running_handler", default=None)
+
+
+def check_write(what: str) -> None:
+    """Raise `UsageError` in a handler's own code, outside of its steps."""
+    if (handler := running_handler.get()) is not None:
+        handler.check_write(what)

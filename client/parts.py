@@ -7,9 +7,8 @@ from trilogue.actors.runtime.tasks import Tasks
 from trilogue.client.calls.caller import Caller
 from trilogue.client.connection.links import Links
 from trilogue.client.connection.queries import History
-from trilogue.client.direct.batches import Batches
 from trilogue.client.direct.grants import Grants
-from trilogue.client.direct.mutation_requests import MutationSender
+from trilogue.client.direct.mutation_requests import Batches, MutationSender
 from trilogue.client.direct.read_positions import Positions
 from trilogue.client.direct.value_store import ValueStore
 from trilogue.client.direct.write_requests import Writes

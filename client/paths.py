@@ -34,10 +34,7 @@ def absolute_data_path(path: str | os.PathLike[str]) -> Path:
 
 
 def users_directory(variable: str, under_home: str) -> Path | None:
-    """Return trilogue's directory under `$variable`, or else under `~/under_home`. Return None if the user has no home.
-
-    A relative path in the variable is ignored, as the XDG specification requires.
-    """
+    """Return trilogue's directory in `$variable`, if absolute as XDG requires, or else in `~/under_home`, or None."""
     for directory in (Path(os.environ.get(variable) or ""), Path(os.path.expanduser("~")) / under_home):
         if directory.is_absolute():
             return directory / "trilogue"

@@ -40,15 +40,14 @@ from trilogue.client.client import Client
 from trilogue.client.commit_io.forgetting import check_not_own_session
 from trilogue.client.connection.queries import SEQ_MAX, START, Since, check_count
 from trilogue.client.connection.state import ClientState
-from trilogue.client.direct.batches import bodies_of
+from trilogue.client.direct.mutation_requests import bodies_of
 from trilogue.client.direct.read_positions import UnreadCount
-from trilogue.client.handler_writes import check_write, running_handler
 from trilogue.client.outbox.bulk_input import Keys, ManyMessages, Messages, Senders, read_messages, with_headers
 from trilogue.client.outbox.deadlines import check_deadline
 from trilogue.client.outbox.failures import PostFuture
 from trilogue.client.outbox.submit_pacing import PIPELINE_MESSAGES_MIN
 from trilogue.client.outbox.thread_future import ThreadFuture, start_thread
-from trilogue.client.ownership import CLOSED, new_loop
+from trilogue.client.ownership import CLOSED, check_write, new_loop, running_handler
 from trilogue.client.reading.following import OnTrimmed, PatternSubscription
 from trilogue.client.reading.page_steps import Convert, messages_in, table_in
 from trilogue.client.reading.subscriptions import MissedMessages, OnChange, Sessions, Subscription

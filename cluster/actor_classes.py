@@ -174,7 +174,7 @@ class Worker:
         import ray
 
         from trilogue.client import Client
-        from trilogue.client.connection.programs import detach
+        from trilogue.client.connection.projects import detach
         from trilogue.cluster.steps.ray_steps import own_ray_work
         from trilogue.durable.workers.worker_thread import WorkerThread
 

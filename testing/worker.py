@@ -23,7 +23,7 @@ from trilogue.actors.protocol.sequencing.conditional_writes import RunOutcome
 from trilogue.actors.runtime.clocks import wall_us
 from trilogue.actors.runtime.tasks import Tasks
 from trilogue.client.calls.caller import Caller
-from trilogue.client.calls.early_results import Listening
+from trilogue.client.calls.waiting import Listening
 from trilogue.client.client import Client, parts_of
 from trilogue.client.commit_io.forgetting import running_session
 from trilogue.client.commit_io.partition_io import PartitionAccess, partition_for, retry_forever

@@ -14,8 +14,7 @@ from numpy.typing import NDArray
 from zlib_ng.zlib_ng import crc32
 
 from trilogue.actors.index.bundles import Bundle, FlatItems, Position
-from trilogue.actors.index.entries import ENTRY_BYTES, KEY_BYTES, SEQ_WORD, TIME_WORD
-from trilogue.actors.index.filters import MASKS, NUMBERED, SPREAD, words_for
+from trilogue.actors.index.entries import ENTRY_BYTES, KEY_BYTES, MASKS, NUMBERED, SEQ_WORD, SPREAD, TIME_WORD, words_for
 from trilogue.actors.protocol.ids import is_streamed
 
 type Column = NDArray[Any]
@@ -86,7 +85,7 @@ def sorted_keys(keys: FlatItems) -> FlatItems:
 
 
 class GrowingFilter:
-    """Builds a segment's filter (``filters``), which will have at most about this many hashes."""
+    """Builds a segment's filter (``entries``), which will have at most about this many hashes."""
 
     def __init__(self, hashes_max: int) -> None:
         self._words = np.zeros(words_for(hashes_max), "<u8")

@@ -9,7 +9,7 @@ write-ahead log before each checkpoint, so a power failure can lose the newest s
 
     identity  mark: a string that identifies the store, incarnation, log and format
     segments  id -> the other fields of `Segment`
-    filters   segment -> the number of its hashes, and its words (``filters``)
+    filters   segment -> the number of its hashes, and its words (``entries``)
     entries, keys   (``bundles``)
     senders   (segment, session, numbering, last_n) -> first_n, and the bundle that has these numbers. Only bundles of a single
               session are listed, so a search also reads the session's first and last bundle. `numbering_of` has the rest
@@ -36,17 +36,20 @@ from zlib_ng.zlib_ng import crc32
 from trilogue.actors.index import bundles, folds
 from trilogue.actors.index.bundles import BundleRow, BundleTable
 from trilogue.actors.index.entries import (
+    ANYTHING,
     ENTRY_BYTES,
     FRAME_WORD,
     KEY,
     KEY_BYTES,
+    MASKS,
+    NUMBERED,
+    SPREAD,
     EditEntry,
     IndexPart,
     RecordLocation,
     last_seq_in,
     name_hash,
 )
-from trilogue.actors.index.filters import ANYTHING, MASKS, NUMBERED, SPREAD
 from trilogue.actors.index.rows import AFTER_STREAMED, STREAMED_MARK, crc_of
 from trilogue.actors.index.rows import DiskIndexDamaged as DiskIndexDamaged
 from trilogue.actors.protocol.errors import NewerFormat
@@ -359,7 +362,6 @@ class DiskIndex:
         return {row.id: row for row in rows if row is not None}
 
     def stream(self, partition: int, stream_id: str) -> int:
-        """Return the stream's last number, or 0."""
         return self._highest(_STREAMS, partition, stream_id)
 
     # ------------------------------------------------------------------ keys
@@ -415,7 +417,6 @@ class DiskIndex:
         return sorted(found.items())[:count]
 
     def properties(self, partition: int, segments: list[int], session: str) -> Properties:
-        """Return the session's newest properties in these segments."""
         for segment in reversed(self.filled("properties", partition)):
             if segment in segments and (row := self._one(_PROPERTIES, segment, session)):
                 packed, crc = row
@@ -446,7 +447,6 @@ class DiskIndex:
                 yield session, EditEntry(*values)
 
     def counted(self) -> bytes | None:
-        """Return the compactor's counts of reclaimable bytes, as saved by `DiskIndexWriter.note_counted`, or None."""
         if (row := self._one("SELECT says, crc FROM counted")) is None:
             return None
         packed, crc = row

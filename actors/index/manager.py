@@ -278,10 +278,7 @@ class IndexManager:
         return False
 
     def purge(self, partition: int, folds: list[CountedFold]) -> bool:
-        """Delete the entries that pending folds cover, and note the journal segments that have those records instead.
-
-        Return False if the disk is full.
-        """
+        """Delete the entries that pending folds cover, and note their journal segments. Return False if the disk is full."""
         with contextlib.suppress(sqlite3.OperationalError):
             self._segments.purge(partition, folds)
             return True

@@ -154,7 +154,6 @@ class PartitionIndex:
         return [part for memory in self.memories if (part := memory.sessions.part(session)) is not None]
 
     def last_seq(self, session: str) -> int:
-        """Return the session's last seq, or 0 if it never had a message."""
         for memory in reversed(self.memories):
             if entries := memory.sessions.entries.get(session):
                 return last_seq_in(entries)
@@ -514,10 +513,7 @@ class PartitionIndex:
     # ------------------------------------------------------------------ lost frames
 
     def outline(self, frame_index: int) -> list[list[Any]] | None:
-        """Rebuild a lost frame's records without bodies (`TrimmedRun` and `Skip`), or return None if the frame is not indexed.
-
-        Slow: reads all entries of the frame's index segment.
-        """
+        """Rebuild a lost frame's records without bodies, or return None. Slow: it reads the frame's whole index segment."""
         if frame_index > self.upto:
             return None
         found = [*self._disk_index.written_in(self.partition, frame_index)]
@@ -541,11 +537,7 @@ class PartitionIndex:
         return max(self._disk_index.trimmed(self.partition, session), old.trims.get(session, 0), new.trims.get(session, 0))
 
     def removed(self, session: str, watermarks: Watermarks | None = None) -> tuple[int, int]:
-        """Return (seq, frame index), which together say which of the session's messages are removed.
-
-        A message is removed if it is below that seq, or if it is in that frame or an earlier one. Pass `watermarks` to use
-        earlier watermarks instead of the current ones.
-        """
+        """Return (seq, frame): the session's messages are removed below that seq, and up to that frame, as of `watermarks`."""
         watermarks = watermarks or self.watermarks
         before = self.trimmed(session)
         floor = watermarks.floor
@@ -624,10 +616,7 @@ class PartitionIndex:
         return self._disk_index.trimmed_sessions(self.partition, after, count)
 
     def frames_of(self, session: str, first: int, before: int) -> tuple[list[int], int]:
-        """Return the frames of some of the session's records with the seqs from `first` to `before - 1`, one for each record.
-
-        Also return the seq at which the next call should start, or 0 if no records remain.
-        """
+        """Return a frame for each of some records from seq `first` to `before - 1`, and the seq to continue at, or 0."""
         frames: list[int] = []
         for location in self.entries_from(session, first - 1):
             if location.first_seq >= before:
@@ -639,11 +628,7 @@ class PartitionIndex:
         return frames, 0
 
     def gone_records(self, session: str, first: int, before: int, count: int) -> tuple[list[tuple[int, int]], int]:
-        """Find up to `count` of the session's records that were removed by trimming the seqs from `first` to `before - 1`.
-
-        Return a list of their (frame index, uncompacted size), and the seq at which the next call should start. That seq is 0
-        if no records remain.
-        """
+        """Return (frame, uncompacted size) of up to `count` records that this trim removed, and the next `first`, or 0."""
         found: list[tuple[int, int]] = []
         locations = list(islice(self.locations_from(session, first), count))
         floor = self.watermarks.floor_of(session)

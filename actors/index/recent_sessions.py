@@ -56,7 +56,6 @@ class RecentSessions:
         self._links: dict[str, tuple[dict[int, int], array[int]]] = {}  # A hash's newest key, and each key's previous one.
 
     def add_sender(self, sender_id: str) -> int:
-        """Return the position of a sender in `senders`, and add it unless an earlier call has."""
         if (position := self._lone_senders.get(sender_id)) is None:
             position = self._lone_senders[sender_id] = len(self.senders)
             self.senders.append(sender_id[:_ORIGIN])

@@ -135,10 +135,7 @@ def _runs_from(index: PartitionIndex, session: str, seq: int, read: ReadRecord) 
 def valid_keys(
     index: PartitionIndex, after: tuple[str, str], now_us: int, limits: Limits, may_continue: MayContinue, read: ReadRecord
 ) -> list[Any]:
-    """Build the KEYS response: a page of keys, and the `after` of the next page, if there may be one.
-
-    `after` is a session, and a seq in decimal digits or nothing. `may_continue` gets the number of keys examined.
-    """
+    """Build a page of KEYS, and the next `after`: a session, with a decimal seq or "". `may_continue` gets a count of keys."""
     start, digits = after
     if digits and not (digits.isdecimal() and len(digits) <= len(str(1 << 64))):
         raise ProtocolError("a request for keys continues at an unknown place")

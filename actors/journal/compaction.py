@@ -17,6 +17,7 @@ import contextlib
 from array import array
 from collections import defaultdict
 from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field
 from itertools import groupby
 from typing import Final
 
@@ -36,9 +37,7 @@ RECORD_COST_BYTES: Final = 32 * 1024
 """Each record counts as this many extra bytes of a step, because copying even a small record takes 0.1 ms."""
 
 type LeftOf = Callable[[int, int, Position, bytes], bytes]
-"""(partition, index, position, frame) -> the compacted frame, or the same bytes if none of its messages was trimmed.
-
-The result is empty if the frame's log was dropped."""
+"""(partition, index, position, frame) -> the compacted frame. It may be unchanged, and is empty for a dropped log."""
 
 type IsHeld = Callable[[int, int, Position], bool]
 """(partition, index, position) -> True if the store still uses the frame at this position, and has not replaced it."""
@@ -89,37 +88,27 @@ class _Merging:
         self.old_offsets: array[int] = array("Q")
 
 
+@dataclass(eq=False)
 class Compaction:
     """The compaction of one segment. Run `write` to its end, then commit with `take_place` or abort with `give_up`."""
 
-    def __init__(
-        self,
-        medium: Medium,
-        number: int,
-        identity: Identity,
-        left_of: LeftOf,
-        is_held: IsHeld,
-        as_span: AsSpan,
-        release_offsets: dict[int, int],
-    ) -> None:
-        """`release_offsets` has the offset of each partition's last release in the segment. `take_place` empties it."""
-        self.number = number
-        self.moves = Moves()
-        self.spans: defaultdict[int, list[Link]] = defaultdict(list)
-        """The new spans of each partition. `moves` gives each of their frames the span's location."""
-        self.freed_bytes = 0
-        self.gaps = 0
-        """The number of GAP records written in place of unreadable data. `moves` lists every frame that was kept."""
-        self._has_dropped = False
-        self._medium = medium
-        self._identity = identity
-        self._left_of = left_of
-        self._is_held = is_held
-        self._as_span = as_span
-        self._release_offsets = release_offsets
-        self._merging: dict[int, _Merging] = {}
-        self._draft: SegmentDraft | None = None
-        self._at = 0  # The size of the new segment so far.
+    _medium: Medium
+    number: int
+    _identity: Identity
+    _left_of: LeftOf
+    _is_held: IsHeld
+    _as_span: AsSpan
+    _release_offsets: dict[int, int]  # The offset of each partition's last release in the segment. `take_place` empties it.
+    moves: Moves = field(default_factory=Moves)
+    spans: defaultdict[int, list[Link]] = field(default_factory=lambda: defaultdict(list))
+    """The new spans of each partition. `moves` gives each of their frames the span's location."""
+    freed_bytes: int = 0
+    gaps: int = 0
+    """The number of GAP records written in place of unreadable data. `moves` lists every frame that was kept."""
+    _has_dropped: bool = False
+    _merging: dict[int, _Merging] = field(default_factory=dict)
+    _draft: SegmentDraft | None = None
+    _at: int = 0  # The size of the new segment so far.
 
     def write(self) -> Iterator[None]:
         """Write the new segment in small steps. After `Corrupt`, `OSError` or `Unavailable`, the caller must `give_up`."""
@@ -152,11 +141,7 @@ class Compaction:
         yield from self._read_back(SegmentReader(draft, self.number), at)
 
     def take_place(self) -> None:
-        """Replace the old segment with the new one. Frames are then at the locations in `moves`.
-
-        Raises `OSError` or `Unavailable` if nothing changed. Raises `JournalBroken` if the outcome is unknown; the process must
-        then exit.
-        """
+        """Replace the old segment, as `SegmentDraft.take_place` does. The frames are then at the locations in `moves`."""
         assert self._draft is not None
         self._draft.take_place()
         self._release_offsets.clear()  # Later frames may have moved below these offsets.

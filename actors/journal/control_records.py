@@ -158,8 +158,6 @@ class Gap(NamedTuple):
 
 
 class HeadRecord(NamedTuple):
-    """The first record of a segment."""
-
     format: int
     store: str
     incarnation: int

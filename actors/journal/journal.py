@@ -259,7 +259,6 @@ class Journal:
         self._offset = len(head)
 
     def _make_ready(self, *, cut: bool) -> None:
-        """Truncate any torn write. If the store's incarnation was raised, append a record of that to the log."""
         try:
             if not self._must_roll:
                 self._medium.resume(self._number, self._offset, cut=cut)
@@ -334,7 +333,6 @@ class Journal:
         return self._medium.sync(segment)
 
     def summarise(self, segment: int) -> Iterator[None]:
-        """Write the summary of a closed segment in small steps, unless it already exists (see ``summary``)."""
         if not summary_path(self.directory, segment).exists():
             yield from summarise(self._medium, segment, self.identity)
 

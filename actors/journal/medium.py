@@ -76,8 +76,7 @@ class SegmentDraft(Source, Protocol):
         Raises `OSError` or `Unavailable` if nothing changed, or `JournalBroken` if the outcome is unknown.
         """
 
-    def discard(self) -> None:
-        """Delete the draft."""
+    def discard(self) -> None: ...
 
 
 class Reserve(Protocol):
@@ -131,8 +130,7 @@ class Medium(Source, Protocol):
     def status(self) -> MediumStatus:
         """Return the backend's state for status output. `bytes_free` is None if space is unlimited."""
 
-    def close(self) -> None:
-        """Close the backend. Idempotent."""
+    def close(self) -> None: ...
 
 
 class SegmentReader:
@@ -172,7 +170,6 @@ class SegmentReader:
         return b"".join(self.read(start, stop - start) for start, stop in pairwise(starts))
 
     def first_nonzero(self, offset: int) -> int | None:
-        """Return the offset of the first non-zero byte at or after `offset`, or None if there is none."""
         while offset < self.size:
             block = self.read(offset, BLOCK_BYTES)
             if block != ZEROS[: len(block)]:

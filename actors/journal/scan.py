@@ -16,9 +16,9 @@ A range of unreadable bytes is called a *hole*. The scan skips each hole and res
   same, a new writer that reaches only this store would wait for that frame forever.
 - *Torn writes.* Damage at the end of the last segment may be a torn write, which was never acknowledged. The segment is
   truncated there, and the incarnation is raised. The damage is not a torn write if one of these follows it, and so proves that
-  it had been synced:
-  - An intact frame header that reports a commit (`committed_upto`) beyond the partition's last replayed frame.
-  - An intact frame header from a newer epoch than the last replayed frame, if it reports a new commit at or above the chain's
+  it had been synced: - An intact frame header that reports a commit (`committed_upto`) beyond the partition's last replayed
+  frame. - An intact frame header from a newer epoch than the last replayed frame, if it reports a new commit at or above the
+  chain's
     base. A lower commit is enough here, because the newer writer's lost frames may have replaced the last replayed frame.
   - An INCARNATION record.
 - *Clean ends.* The end is clean if the last record is followed only by zeros or by the end of the segment.
@@ -31,10 +31,16 @@ chain, has a higher index or epoch than the chain, or is known to be missing.
 Data in another format is no damage: a newer format raises `NewerFormat`, and an older one `DirectoryUnusable`.
 
 A closed segment may be replayed from its ``summary``. The last segment is always read in full.
+
+Consecutive intact frames are replayed as one `ReplayBatch`. One by one, they take several times as long as verifying them, and
+a restarted store is no spare until its journal is open. A batch has the frames that extend a chain, and the backfilled ones
+that extend a non-empty chain backwards and overlap no stored frame. The order of the two kinds does not matter. Any other
+record ends the batch.
 """
 
 import contextlib
-from collections.abc import Callable, Iterator, Sequence
+from array import array
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
@@ -53,6 +59,7 @@ from trilogue.actors.journal.control_records import (
     FillRecord,
     FrameFilled,
     FrameFound,
+    FramesFilled,
     FramesFound,
     FrameUnreadable,
     Gap,
@@ -66,19 +73,144 @@ from trilogue.actors.journal.control_records import (
     follows,
 )
 from trilogue.actors.journal.medium import ZEROS, Identity, Medium, SegmentReader
-from trilogue.actors.journal.replay_batches import ReplayBatch
 from trilogue.actors.journal.summary import FILL, ITEM_KIND, MAGIC_BYTES, FoundRecord, Summary, intact_headers, load_summary
 from trilogue.actors.protocol.errors import Corrupt, DirectoryUnusable, NewerFormat, ProtocolError
 from trilogue.actors.protocol.format import frames
 from trilogue.actors.protocol.format.compacted_frame import FLAG_COMPACTED, header_of, inner_of, payload_of_records
-from trilogue.actors.protocol.format.frames import ANY_FRAME_BYTES, HEADER_BYTES, Header, check_payload, decode_header
+from trilogue.actors.protocol.format.frames import (
+    ANY_FRAME_BYTES,
+    HEADER_BYTES,
+    Header,
+    check_payload,
+    decode_frame,
+    decode_header,
+    padded,
+    payload_bytes_in,
+)
 from trilogue.actors.protocol.storage.partition_state import Fence, PartitionState
 
+_RECORD_BYTES_MAX = 1024 * 1024  # Limits a record's length before its CRC is checked. Larger records need no batching.
 _VERSION_AT = len(MAGIC_BYTES)  # the offset of `Header.version`
 _NO_LOSS = (FLAG_COMPACTED, FLAG_FILL, FLAG_CLOSED, FLAG_GAP)  # Losing one of these records does not raise the incarnation.
 _NO_FRAME = Header._make([0] * len(Header._fields))
 _NO_HEADER = ZEROS[:HEADER_BYTES]
 _NONE = memoryview(b"")  # Placeholder payload for a frame that was not read.
+
+
+class _Frames:
+    """Consecutive frames of one partition. `index`, `crc` and `epoch` are used to check that the next frame connects."""
+
+    __slots__ = ("committed_upto", "crc", "crcs", "epoch", "epochs", "index", "offsets", "sizes")
+
+    def __init__(self, index: int, crc: int, epoch: int) -> None:
+        self.index = index
+        self.crc = crc
+        self.epoch = epoch
+        self.committed_upto = 0
+        self.epochs = array("Q")
+        self.crcs = array("I")
+        self.offsets = array("Q")
+        self.sizes = array("I")
+
+    def add(self, header: Header, offset: int, size: int) -> None:
+        self.epochs.append(header.epoch)
+        self.crcs.append(header.header_crc)
+        self.offsets.append(offset)
+        self.sizes.append(size)
+        if header.committed_upto > self.committed_upto:
+            self.committed_upto = header.committed_upto
+
+
+class ReplayBatch:
+    """Consecutive intact frames of one segment, collected for replay. `states` must not change before `take` is called."""
+
+    def __init__(self, segment: int, states: Mapping[int, PartitionState]) -> None:
+        self._segment = segment
+        self._states = states
+        self._behind: dict[int, _Frames] = {}
+        self._below: dict[int, _Frames] = {}
+
+    def read(self, file: SegmentReader, log_id: int, offset: int, end: int) -> int:
+        """Verify and collect records starting at `offset`. Return the offset of the first record that was not collected."""
+        view = file.view
+        try:
+            while offset < end:
+                size = HEADER_BYTES + padded(payload_bytes_in(view(offset, HEADER_BYTES)))
+                if size > _RECORD_BYTES_MAX:
+                    break
+                data = view(offset, size)
+                header = decode_frame(data, size)
+                if header.log_id != log_id:
+                    break
+                if not (self._fill(header, data, offset) if header.flags else self._frame(header, offset, size)):
+                    break
+                offset += size
+        except ProtocolError:
+            pass
+        return offset
+
+    def _frame(self, header: Header, offset: int, size: int) -> bool:
+        piece = self._behind.get(header.partition)
+        if piece is None:
+            state = self._states.get(header.partition)
+            if state is None:
+                return False
+            piece = self._behind[header.partition] = _Frames(state.last_index, state.last_crc, state.last_epoch)
+        index = header.index
+        if index != piece.index + 1 or header.prev_crc != piece.crc:
+            return False
+        if header.epoch < piece.epoch or header.committed_upto >= index:
+            return False
+        piece.index = index
+        piece.crc = header.header_crc
+        piece.epoch = header.epoch
+        piece.add(header, offset, size)
+        return True
+
+    def _fill(self, header: Header, data: memoryview, offset: int) -> bool:
+        if header.flags != FLAG_FILL or header.count != self._segment or header.index != offset:
+            return False
+        size = header.payload_bytes
+        inner = header_of(data[HEADER_BYTES : HEADER_BYTES + size], size)
+        is_own = inner.log_id == header.log_id and inner.partition == header.partition and not inner.flags
+        return is_own and self.filled(inner, offset + HEADER_BYTES, size)
+
+    def filled(self, header: Header, offset: int, size: int) -> bool:
+        """Add a verified, backfilled frame if it directly precedes the partition's chain. Return True if added."""
+        state = self._states.get(header.partition)
+        index = header.index
+        if state is None or header.is_span or index <= (state.older[-1].last if state.older else 0):
+            return False
+        piece = self._below.get(header.partition)
+        if piece is None:
+            if state.last_index < state.base:
+                return False
+            piece = self._below[header.partition] = _Frames(state.base - 1, state.base_prev, 0)
+        if index != piece.index or header.header_crc != piece.crc or header.committed_upto >= index:
+            return False
+        piece.index = index - 1
+        piece.crc = header.prev_crc
+        piece.add(header, offset, size)
+        return True
+
+    def take(self) -> list[FramesFound | FramesFilled]:
+        found: list[FramesFound | FramesFilled] = []
+        for partition, piece in self._behind.items():
+            if piece.crcs:
+                state = self._states[partition]
+                found.append(self._found(partition, state.last_index + 1, state.last_crc, piece))
+        for partition, piece in self._below.items():
+            if piece.crcs:
+                for items in (piece.epochs, piece.crcs, piece.offsets, piece.sizes):
+                    items.reverse()
+                found.append(FramesFilled(self._found(partition, piece.index + 1, piece.crc, piece)))
+        self._behind = {}
+        self._below = {}
+        return found
+
+    def _found(self, partition: int, first: int, prev_crc: int, piece: _Frames) -> FramesFound:
+        where = self._segment, piece.offsets, piece.sizes
+        return FramesFound(partition, first, prev_crc, piece.committed_upto, piece.epochs, piece.crcs, *where)
 
 
 class Damage(NamedTuple):
@@ -131,7 +263,7 @@ class Scanner:
     medium: Medium
     identity: Identity
     replay: Callable[[Entry], None]
-    summaries: bool = False  # Use summaries (``summary``) and replay frames in batches (``replay_batches``).
+    summaries: bool = False  # Use summaries (``summary``) and replay frames in batches.
     fences: dict[int, FenceRecord] = field(default_factory=dict)
     released_in: dict[int, int] = field(default_factory=dict)  # See `Journal.released_in`.
     # segment -> partition -> the offset of the partition's last release in that segment
@@ -173,7 +305,6 @@ class Scanner:
             self._lose(*segment.damage)
 
     def _opened(self, number: int, there: set[int]) -> _Segment:
-        """Open a segment and read its HEAD record. A segment counts as lost if it is unreadable or belongs to another store."""
         try:
             if number not in there:
                 raise self.medium.damaged(number, 0, "it is missing")

@@ -182,7 +182,6 @@ def migrate(path: str, kind: FileKind, verify: Callable[[sqlite3.Connection], ob
 
 @contextlib.contextmanager
 def _lock_file_held(path: str) -> Iterator[None]:
-    """Hold the lock that clients of formats 1 and 2 take before they open the file. Raises `OutboxInUse`."""
     lock_path = f"{path}.lock"
     if not os.path.exists(lock_path):
         yield  # There is no lock file. SQLite's own lock keeps out a client that starts during the migration.

@@ -191,7 +191,6 @@ def read_identity(store: StoreLocation) -> bytes | None:
 
 
 def check_space(store: StoreLocation, identity: Identity) -> None:
-    """Raise `ServerUnusable` unless the server's `maxmemory` leaves room for a second copy of the journal."""
     with contextlib.closing(_Connections(store)) as connections:
         _discard_segments(connections, identity)
         connections.server.recheck()

@@ -1,7 +1,7 @@
 """A connection between two processes: messages, requests and responses.
 
-``framing`` defines wire frames, ``trilogue.wire`` the messages, and ``handshake`` the opening exchange. The parts of a
-connection are ``byte_stream``, ``frame_reader`` and ``pending_requests``.
+``framing`` defines wire frames, ``trilogue.wire`` the messages, and ``handshake`` the opening exchange. ``byte_stream`` moves
+the bytes.
 
 - Messages are delivered only after the peer has proved that it knows the token.
 - A malformed wire frame closes its connection with a reason (`GOODBYE`) and affects nothing else.
@@ -11,7 +11,9 @@ connection are ``byte_stream``, ``frame_reader`` and ``pending_requests``.
 
 import asyncio
 import contextlib
+import itertools
 import logging
+import math
 import sys
 from collections.abc import AsyncIterator, Callable
 from concurrent.futures import Executor
@@ -20,19 +22,20 @@ from typing import Any, Final, NamedTuple, Protocol, cast
 from msgspec import Raw, msgpack, structs
 
 from trilogue import wire
-from trilogue.actors.net.byte_stream import ByteStream, FrameWriter
-from trilogue.actors.net.frame_reader import FrameReader, read_buffers
+from trilogue.actors.net.byte_stream import ByteStream, FrameReader, FrameWriter, read_buffers
 from trilogue.actors.net.framing import NO_MESSAGE_TYPE, pack, pack_item, pack_large, unpack_array
 from trilogue.actors.net.handshake import Authentication, Handshake
-from trilogue.actors.net.pending_requests import PendingRequests
 from trilogue.actors.net.tokens import Trust
 from trilogue.actors.protocol.errors import Forbidden, NotAuthorized, ProtocolError, TrilogueError, Unavailable
 from trilogue.actors.protocol.format.refusals import Code
 from trilogue.actors.protocol.limits import KIB, Limits
 from trilogue.actors.protocol.rights import Budget, Rights
 from trilogue.actors.runtime.counters import Counts
-from trilogue.actors.runtime.tasks import shielded
+from trilogue.actors.runtime.tasks import Timer, shielded
 
+TIMER_RESOLUTION_S = 0.001  # of uvloop's timers
+SCAN_GAP_S_EACH = 20e-6
+"""Scans for timeouts are at least this far apart for each waiting request, so that they take a small share of the time."""
 logger = logging.getLogger(__name__)
 
 NO_HANDSHAKE: Final = "did not finish the handshake"
@@ -42,6 +45,57 @@ _decode_text: Final = msgpack.Decoder(str).decode
 
 type OnMessage = Callable[[Connection, wire.Message], None]
 type OnClosed = Callable[[Connection, str], None]
+
+
+class PendingRequests:
+    """Fails each request with `Unavailable` if no response can come in time. All share a timer, which halves their cost."""
+
+    __slots__ = ("_late", "_loop", "_was_concurrent", "ids", "is_alone", "waiting")
+
+    def __init__(self) -> None:
+        self.ids = itertools.count(1)
+        self.waiting: dict[int, tuple[asyncio.Future[Any], type[wire.Message], float, str]] = {}  # …, deadline, peer
+        self.is_alone = True  # whether neither the newest request nor the one before it overlapped another
+        self._was_concurrent = False
+        self._loop = asyncio.get_running_loop()
+        self._late = Timer(self._fail_late)
+
+    def add(self, request_id: int, kind: type[wire.Message], timeout_ms: int, peer: str) -> asyncio.Future[Any]:
+        """Return the future for the response to a request that is about to be sent to `peer`."""
+        future: asyncio.Future[Any] = self._loop.create_future()
+        due_s = self._loop.time() + timeout_ms / 1000
+        self.waiting[request_id] = future, kind, due_s, peer
+        self._late.at(due_s)
+        is_concurrent = len(self.waiting) > 1
+        self.is_alone = not is_concurrent and not self._was_concurrent
+        self._was_concurrent = is_concurrent
+        return future
+
+    def take(self, request_id: int) -> asyncio.Future[Any] | None:
+        """Remove a request, and return its future. Return None if nobody awaits the response any more."""
+        if (entry := self.waiting.pop(request_id, None)) is None:
+            return None
+        future, _, _, _ = entry
+        return None if future.done() else future
+
+    def fail_all(self, text: str) -> None:
+        self._late.stop()
+        for future, _, _, _ in self.waiting.values():
+            if not future.done():
+                future.set_exception(Unavailable(text))
+        self.waiting.clear()
+
+    def _fail_late(self) -> None:
+        now_s = self._loop.time() + TIMER_RESOLUTION_S
+        next_s = math.inf
+        for request_id, (_, kind, due_s, peer) in [*self.waiting.items()]:
+            if due_s > now_s:
+                next_s = min(next_s, due_s)
+            elif (future := self.take(request_id)) is not None:
+                text = f"{peer} did not answer {kind.label()} in time: is it overloaded? try again"
+                future.set_exception(Unavailable(text))
+        if self.waiting:
+            self._late.at(max(next_s, now_s + SCAN_GAP_S_EACH * len(self.waiting)))
 
 
 class Refused(Exception):
@@ -157,7 +211,6 @@ class Connection(asyncio.BufferedProtocol):
 
     @property
     def client_certificate(self) -> tuple[int, str] | None:
-        """The end and the name of an authenticated client's certificate, or None without mutual TLS."""
         return None if self._stream.tls is None else self._stream.tls.client_certificate
 
     # ------------------------------------------------------------------ sending
@@ -268,7 +321,6 @@ class Connection(asyncio.BufferedProtocol):
         self._reader.must_yield = True
 
     def take_was_delayed(self) -> bool:
-        """Return whether the peer's messages have had to wait at any time since the last call."""
         return self._reader.take_was_delayed()
 
     def pause_reading(self) -> None:
@@ -304,7 +356,6 @@ class Connection(asyncio.BufferedProtocol):
             self.principal.budget.spend(self.rights, self._loop.time(), size_bytes=size_bytes, work_s=work_s)
 
     def rate_limit_wait_s(self) -> float:
-        """Return how long the peer must wait until it is within its rate limits again."""
         return self.principal.budget.wait_s(self._loop.time()) if self.principal is not None else 0.0
 
     # ------------------------------------------------------------------ called by asyncio

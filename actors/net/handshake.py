@@ -117,7 +117,6 @@ class Handshake:
                 raise ProtocolError("the peer's first frame is not a trilogue challenge")
 
     def _on_answer(self, message: list[Any], send: Send, peer: str, refusal_reason: Callable[[], str]) -> None:
-        """Verify the connecting side's proof of the token, and send this side's proof."""
         try:
             self._token, self.rights, own_proof = self._proved(message)
             _, newest, *_ = message

@@ -48,10 +48,7 @@ _decode: Final = json.JSONDecoder(parse_constant=no_constant).raw_decode
 
 
 def form_of(kind: int, sender_id: str = EDITED) -> BodyForm:
-    """Return the form of the bodies of a run that a reader has received, or of an edit from `BulkReader.edits`.
-
-    A new message of the JavaScript client counts as POSTED here, because only its header shows that it is a VALUE.
-    """
+    """Return the form of a received run or edit. A JavaScript client's VALUE counts as POSTED: only its header tells."""
     if kind != RUN or sender_id == EDITED:
         return EDIT_FORMS.get(kind, BodyForm.UNKNOWN)
     if ids.is_imported_id(sender_id):

@@ -59,8 +59,7 @@ from trilogue.actors.protocol.timing.failure_detector import AwakeTime, Heartbea
 from trilogue.actors.protocol.timing.log_clock import ClockReading
 from trilogue.actors.protocol.timing.slow_syncs import FramePacer
 from trilogue.actors.replication.register_client import RegisterClient
-from trilogue.actors.replication.store_links import StoreLinks, read_clocks, where
-from trilogue.actors.replication.store_reports import DiskWatch, SpaceWatch
+from trilogue.actors.replication.store_links import DiskWatch, SpaceWatch, StoreLinks, read_clocks, where
 from trilogue.actors.replication.store_requests import StoreRequests, WriterIdentity
 from trilogue.actors.runtime.event_log import about
 from trilogue.actors.runtime.process import aligned_delay_s, end_process, guarded, spawn
@@ -77,8 +76,7 @@ class LogOwner(Protocol):
     async def log_recovered(self, upto: int) -> None:
         """Open the partition: the takeover is complete, and the log is committed up to its last frame, `upto`."""
 
-    def log_committed(self, upto: int) -> None:
-        """Handle the commit of all frames up to `upto`, which are now on every replica's disk."""
+    def log_committed(self, upto: int) -> None: ...
 
     def log_waits(self, reason: str) -> None:
         """Record why acks are blocked. An empty `reason` means that they are no longer blocked."""

@@ -53,17 +53,10 @@ class WriterIdentity(NamedTuple):
 
 
 class RequestsOwner(Protocol):
-    def is_current(self, attempt: PartitionWriter) -> bool:
-        """Return whether `attempt` is still this process's active attempt to own the partition."""
-
-    def answered(self, attempt: PartitionWriter, event: Any) -> None:
-        """Handle `event`, the response to a request of this attempt."""
-
-    def waits(self, reason: str) -> None:
-        """Record the reason why a request is blocked."""
-
-    def reached(self, step: str) -> None:
-        """Record that this step of the takeover has completed."""
+    def is_current(self, attempt: PartitionWriter) -> bool: ...
+    def answered(self, attempt: PartitionWriter, event: Any) -> None: ...
+    def waits(self, reason: str) -> None: ...
+    def reached(self, step: str) -> None: ...
 
 
 class StoreRequests:

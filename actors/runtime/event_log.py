@@ -20,8 +20,7 @@ from pathlib import Path
 from time import monotonic
 from typing import Any, Final
 
-from trilogue.actors.log_records import original_message
-from trilogue.actors.printable import printable_text
+from trilogue.actors.printable import original_message, printable_text
 from trilogue.actors.protocol.limits import LOG_EVENTS_MAX, LOG_FILE_BYTES, LOG_REPEATS_MAX, LOG_TEXT_MAX, MIB
 from trilogue.actors.runtime.private_files import create_folder, private
 

@@ -37,10 +37,10 @@ class OlderFormat(OtherFile):
 def open_sqlite(
     path: Path | str | None, kind: FileKind, *rows: tuple[str, tuple[Any, ...]], is_locked: bool = False
 ) -> sqlite3.Connection:
-    """Open the file in autocommit mode, or an in-memory database if `path` is None. Use it from one thread at a time.
+    """Open the file, or a database in memory, in autocommit mode. Use it from one thread at a time.
 
-    `rows` are statements that insert the initial rows into a new file. Raises `OtherFile` or `NewerFormat`, which leave the
-    file unchanged, or `sqlite3.Error`. With `is_locked`, the caller has excluded all other users, and SQLite takes no lock.
+    `rows` are statements that fill a new file. With `is_locked`, the caller has excluded all other users, and SQLite takes no
+    lock. Raises `OtherFile` or `NewerFormat`, which leave the file unchanged, or `sqlite3.Error`.
     """
     if path:
         with contextlib.suppress(OSError):  # SQLite reports an unusable path. It gives the WAL the mode of this file.

@@ -1,4 +1,4 @@
-"""The system calls that differ between Linux and macOS. All raise `OSError`.
+"""What a machine needs to run a system, and the system calls that differ between Linux and macOS. Those raise `OSError`.
 
 Some constants are given as numbers, because Python lacks them if it was built with an old C library, as many conda builds were.
 """
@@ -7,11 +7,14 @@ import errno
 import fcntl
 import os
 import socket
+import sqlite3
 import struct
 import sys
 import time
 from collections.abc import Sequence
 from typing import Any, Final
+
+from trilogue.actors.protocol.errors import LaunchError
 
 _IS_MACOS: Final = str(sys.platform) == "darwin"
 BOOT_CLOCK: Final[int] = time.CLOCK_MONOTONIC if _IS_MACOS else getattr(time, "CLOCK_BOOTTIME", 7)
@@ -27,6 +30,8 @@ _F_ALLOCATEALL: Final = 4
 _F_PEOFPOSMODE: Final = 3
 _FSTORE: Final = struct.Struct("Iiqqq")
 _UNSUPPORTED: Final = frozenset({errno.ENOTSUP, errno.EOPNOTSUPP, errno.EINVAL, errno.ENOTTY})
+OLDEST_SQLITE: Final = (3, 37)
+"""The first version with STRICT tables, which the register and the index use. A client can do without."""
 
 
 def sync_file(fd: int) -> None:
@@ -97,3 +102,24 @@ def _control(fd: int, command: int, argument: Any) -> bool:
             raise
         return False
     return True
+
+
+def platform_problem(*, on_ray: bool = True) -> str:
+    """Return one line that says why a system cannot run on this machine; empty if it can."""
+    system: str = sys.platform
+    if system == "darwin" and on_ray:
+        advice = "use `trilogue dev` or launch(in_process=True), or a Linux VM or container"
+        return f"a trilogue system on Ray needs Linux, and this is macOS: {advice}"
+    if system not in ("linux", "darwin"):
+        return f"a trilogue system needs Linux, and this is {system}: run it and its clients in a Linux VM or container"
+    if sqlite3.sqlite_version_info < OLDEST_SQLITE:
+        return (
+            f"a trilogue system needs SQLite {OLDEST_SQLITE[0]}.{OLDEST_SQLITE[1]} or newer, and this Python has "
+            f"{sqlite3.sqlite_version}: use a Python with a newer SQLite"
+        )
+    return ""
+
+
+def check_platform(*, on_ray: bool = True) -> None:
+    if problem := platform_problem(on_ray=on_ray):
+        raise LaunchError(problem)

@@ -45,8 +45,8 @@ from trilogue.actors.session.open_partition import read_log_end
 from trilogue.actors.session.retention import Folding
 from trilogue.actors.session.router import Handlers, MessageRouter, NotHere
 from trilogue.actors.session.services import PartitionServices
-from trilogue.actors.session.throttle import Throttle
-from trilogue.actors.session.worker_feed import blocking_calls_in
+from trilogue.actors.session.submissions import Throttle
+from trilogue.actors.session.workers import blocking_calls_in
 from trilogue.actors.status import SessionActorStatus
 
 logger = logging.getLogger(__name__)
@@ -95,7 +95,7 @@ class SessionActor:
             guarded(self._on_closed),
             config.limits,
         )
-        self._log = ReplicatedLog(config, book, self, self._address)
+        self._log = ReplicatedLog(config, book, self, lambda: self._server.address)
         self._services: PartitionServices | None = None  # None until the partition is open
         self._layouts = Layouts.of(config.layouts, config.partitions)
         self._inheritance: Inheritance | None = None
@@ -121,9 +121,6 @@ class SessionActor:
         self._listening.set_result(None)
         settle_process()
         self._log.start()
-
-    def _address(self) -> str:
-        return self._server.address
 
     def _now_ms(self) -> int:
         return int(self._loop.time() * 1000)

@@ -24,7 +24,7 @@ Marks are checked like this:
 
 import asyncio
 import contextlib
-from collections import Counter, OrderedDict
+from collections import Counter
 from collections.abc import Iterator
 from functools import partial
 from itertools import chain
@@ -34,6 +34,7 @@ from typing import Any, Final
 from trilogue import wire
 from trilogue.actors.net.connection import Connection
 from trilogue.actors.net.server import respond_later
+from trilogue.actors.protocol.caches import BoundedCache
 from trilogue.actors.protocol.delivery.pattern_index import PatternIndex
 from trilogue.actors.protocol.delivery.pattern_pages import FilterKey, PageBuilder, PageQuery
 from trilogue.actors.protocol.errors import InvalidRange, Unavailable
@@ -63,7 +64,7 @@ class LogMarks:
     def __init__(self, log: ReplicatedLog) -> None:
         self._log = log
         self._number = partition_number(log.partition)
-        self._cached = OrderedDict[Mark, None]()
+        self._cached = BoundedCache[Mark, None](CACHED_MARKS_MAX)
 
     def newest(self) -> Mark:
         return self._given(self._log.committed, self._log.committed_crc)
@@ -105,10 +106,7 @@ class LogMarks:
         return self._remember(Mark.given(frame, crc, self._log.epoch))
 
     def _remember(self, mark: Mark) -> Mark:
-        self._cached[mark] = None
-        self._cached.move_to_end(mark)
-        if len(self._cached) > CACHED_MARKS_MAX:
-            self._cached.popitem(last=False)
+        self._cached.put(mark, None)
         return mark
 
 
@@ -179,10 +177,7 @@ class Followers:
         return await self._marks.at(self._partition.last_frame_with_records if frame is None else frame)
 
     def committed(self, upto: int, messages: Messages, effects: list[Effect]) -> None:
-        """Wake the requests that a commit concerns, and report its revisions to the feed.
-
-        `effects` exclude its messages and acks. Call this if there are any, and for every commit while `has_watches`.
-        """
+        """Wake the requests that a commit concerns. Call it for `effects` besides messages and acks, or if `has_watches`."""
         feeds = self._partition.feeds
         revised: list[str] = []
         has_expiry = False

@@ -30,7 +30,7 @@ from trilogue.actors.protocol.format.inherited_frames import ChildFilter, marker
 from trilogue.actors.protocol.format.records import Inherited, Sealed
 from trilogue.actors.protocol.layout import Layout, partition_number
 from trilogue.actors.replication.replicated_log import ReplicatedLog
-from trilogue.actors.replication.store_reports import ASK_AGAIN_S
+from trilogue.actors.replication.store_links import ASK_AGAIN_S
 from trilogue.actors.runtime.process import spawn
 from trilogue.actors.status import InheritanceStatus
 

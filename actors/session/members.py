@@ -57,10 +57,7 @@ REVOCATION_S_MAX: Final = 5.0
 
 
 class LiveRoomIndex:
-    """The index of the sessions that are named `prefix`, a member's name, and `suffix`.
-
-    `changed` gets the room, the former number and the new number of each entry that a commit names.
-    """
+    """Indexes the sessions `prefix` + member + `suffix`. `changed` gets (room, former number, new number) on each commit."""
 
     def __init__(
         self, partition: OpenPartition, prefix: str, suffix: str, apply: Apply, changed: Callable[[str, int, int], None]

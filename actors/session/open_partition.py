@@ -16,12 +16,17 @@
 - The queue and the frames in flight each stay within the replicas' window (``protocol.replication.disk_space``). If a replica
   becomes full while the queue is much longer, the process exits, because the queue would use up the reserve. Its records are
   not acked, so their clients submit them to the next writer, which refuses them until there is room.
+
+A backup *holds* back new frames while it reads the ends of all logs (``protocol.replication.cuts``). A hold ends on the request
+of the backup, when its connection closes, or when its lease expires. Meanwhile, submissions wait in the sequencer, frames in
+flight are still committed, and reads are served.
 """
 
 import asyncio
 import contextlib
 import math
 from collections.abc import Awaitable, Callable, Iterable, Mapping
+from functools import partial
 from typing import Any, Final, NamedTuple
 
 import msgpack
@@ -30,7 +35,7 @@ from trilogue import wire
 from trilogue.actors.config import SessionConfig
 from trilogue.actors.net.connection import Connection, Refused
 from trilogue.actors.net.request_strategies import retry_until
-from trilogue.actors.net.server import Server
+from trilogue.actors.net.server import Server, respond_later
 from trilogue.actors.protocol.delivery.feeds import Feeds
 from trilogue.actors.protocol.errors import Unavailable, UsageError
 from trilogue.actors.protocol.format.blocks import reader_runs_of
@@ -41,6 +46,7 @@ from trilogue.actors.protocol.format.records import ClockJumps, Numbered, Run, U
 from trilogue.actors.protocol.ids import check_session
 from trilogue.actors.protocol.layout import Layout, partition_number
 from trilogue.actors.protocol.limits import Limits
+from trilogue.actors.protocol.replication.cuts import HOLD_MS_MAX, HoldEnd
 from trilogue.actors.protocol.replication.disk_space import BACKLOG_WINDOWS
 from trilogue.actors.protocol.sequencing import sequencer_events
 from trilogue.actors.protocol.sequencing.message_cache import LEASE_WAIT_S, Tails
@@ -165,25 +171,16 @@ class FrameCutter:
 
 
 class LogTime:
-    """The log-time clock. It resumes from the time of the log's last record, its clock jumps, and the stores' `reading`.
+    """The log's clock, resumed at its `end`. `notify` must append each `ClockJumps` ahead of any later submission.
 
-    `notify` receives a `ClockJumps` record, and must append it to the log ahead of any later submission. Once it can, call
-    `synchronize` with the time of `reading`, and then `run`.
+    Once it can, call `synchronize` with the time of `end.clocks`, and then `run`.
     """
 
-    def __init__(
-        self,
-        log: ReplicatedLog,
-        limits: Limits,
-        last_us: int,
-        jumps: Times,
-        reading: ClockReading,
-        notify: Callable[[ClockJumps], None],
-    ) -> None:
+    def __init__(self, log: ReplicatedLog, limits: Limits, end: LogEnd, notify: Callable[[ClockJumps], None]) -> None:
         self._log = log
         self._limits = limits
         self._notify = notify
-        self._clock = LogClock(last_us, jumps, reading, boot_us(), limits)
+        self._clock = LogClock(end.last_us, end.jumps, end.clocks, boot_us(), limits)
 
     def now_us(self) -> int:
         return self._clock.now_us(boot_us())
@@ -253,7 +250,7 @@ class OpenPartition:
         self.counts = server.counts
         self.log = log
         self.run_effects = run_effects
-        self.time = LogTime(log, limits, end.last_us, end.jumps, end.clocks, self._log_jumps)
+        self.time = LogTime(log, limits, end, self._log_jumps)
         self.tails = Tails()
         self.sequencer = Sequencer(
             self.number,
@@ -348,10 +345,7 @@ class OpenPartition:
         return min(self.log.committed, self.sequencer.queue.last_cut)
 
     async def load[T](self, sessions: list[str], then: Callable[[list[int]], T]) -> T:
-        """Call `then` with each session's last readable seq, and return its result. Raises `Unavailable` if no store responds.
-
-        `then` runs in the event loop iteration in which the seqs become known.
-        """
+        """Return `then` of the sessions' last readable seqs, which is called as they become known. Raises `Unavailable`."""
         self.counts.lookups += len(sessions)
         if self.sequencer.hot_heads(sessions) is not None:
             return await self._load(sessions, then)
@@ -415,3 +409,35 @@ class OpenPartition:
         found = [[one for one in map(unpack_record, page) if not isinstance(one, Unnumbered)] for page in pages]
         asker.spend(sum(sum(map(len, one.bodies)) for records in found for one in records if isinstance(one, Run)))
         return found
+
+
+class BackupHolds:
+    def __init__(self, partition: OpenPartition) -> None:
+        self._partition = partition
+        self._leases: dict[Connection, asyncio.TimerHandle] = {}
+
+    def hold(self, connection: Connection, request: wire.Hold) -> None:
+        partition = self._partition
+        partition.check_number(request.partition)
+        if connection not in self._leases:
+            expire = guarded(partial(self.release, connection))
+            self._leases[connection] = asyncio.get_running_loop().call_later(min(request.lease_ms, HOLD_MS_MAX) / 1000, expire)
+            partition.cutter.hold(connection)
+        connection.reply(request.id, partition.log.last_index)
+
+    def end_hold(self, connection: Connection, request: wire.EndHold) -> None:
+        """Serve END_HOLD. Frames flow again while the writer is being confirmed."""
+        log = self._partition.log
+        committed, last_with_records = log.committed, self._partition.last_frame_with_records
+        self.release(connection)
+
+        async def report() -> list[Any]:
+            is_confirmed = await log.has_no_successor()
+            return [list(HoldEnd(committed, last_with_records, is_confirmed)), log.holders]
+
+        respond_later(connection, request.id, report)
+
+    def release(self, connection: Connection) -> None:
+        if (lease := self._leases.pop(connection, None)) is not None:
+            lease.cancel()
+            self._partition.cutter.release(connection)

@@ -20,10 +20,10 @@ LIST and SEEK ask a store, whose response covers the frames that are committed w
 import asyncio
 import secrets
 from collections import OrderedDict
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 from trilogue import wire
 from trilogue.actors.net.connection import Connection
@@ -31,7 +31,7 @@ from trilogue.actors.net.server import respond_later
 from trilogue.actors.protocol.errors import InvalidRange, Unavailable, UsageError
 from trilogue.actors.protocol.format.records import TRIM, TrimRecord
 from trilogue.actors.protocol.ids import RESERVED, check_session
-from trilogue.actors.protocol.name_filter import check_listing, just_after
+from trilogue.actors.protocol.name_filter import NameFilter, check_listing, just_after
 from trilogue.actors.protocol.sequencing.message_cache import SessionTail
 from trilogue.actors.protocol.sequencing.sequencer_events import HeadsRequestedEvent
 from trilogue.actors.session.open_partition import OpenPartition
@@ -180,14 +180,6 @@ def check_read(partition: OpenPartition, session: str, after: int, limit: int) -
         raise InvalidRange(f"limit={limit}: the page size must be 1 to {partition.limits.history_messages_max}")
 
 
-class _Selection(NamedTuple):
-    """The sessions that a LIST request asks for (`NameFilter`)."""
-
-    pattern: str
-    prefix: str
-    readable: Sequence[str] | None
-
-
 class SessionSearch:
     def __init__(self, partition: OpenPartition) -> None:
         self._partition = partition
@@ -197,7 +189,7 @@ class SessionSearch:
     def list_sessions(self, connection: Connection, request: wire.List) -> None:
         self._partition.check_number(request.partition)
         readable = request.readable if connection.rights is None else connection.rights.read
-        selection = _Selection(request.pattern, request.prefix, None if readable is None else [*readable])
+        selection = NameFilter(request.pattern, request.prefix, None if readable is None else tuple(readable))
         respond_later(
             connection, request.id, lambda: self._list(connection, selection, request.after, request.ticket, request.count)
         )
@@ -208,7 +200,7 @@ class SessionSearch:
             connection, request.id, lambda: self._seek(request.sessions, request.time_us, request.is_age, request.with_gone)
         )
 
-    async def _list(self, connection: Connection, selection: _Selection, after: str, ticket: int, count: int) -> list[Any]:
+    async def _list(self, connection: Connection, selection: NameFilter, after: str, ticket: int, count: int) -> list[Any]:
         check_listing(selection.pattern, selection.prefix, after)
         if count < 1:
             raise InvalidRange(f"a LIST request must ask for 1 session or more, not {count}")

@@ -33,20 +33,18 @@ from trilogue.actors.protocol.sequencing.sequencer_events import (
     RevisionChangedEffect,
 )
 from trilogue.actors.replication.replicated_log import ReplicatedLog
-from trilogue.actors.session.backup_holds import BackupHolds
 from trilogue.actors.session.call_results import CallResults, serve_own_call
 from trilogue.actors.session.class_names import ClassNames
 from trilogue.actors.session.followers import Followers
 from trilogue.actors.session.members import GrantChanges, RoomMembers
 from trilogue.actors.session.mutation_requests import MoveRequests, MutationRequests
-from trilogue.actors.session.open_partition import LogEnd, OpenPartition
-from trilogue.actors.session.read_only_calls import ReadOnlyCalls
+from trilogue.actors.session.open_partition import BackupHolds, LogEnd, OpenPartition
 from trilogue.actors.session.readers import Readers
 from trilogue.actors.session.reads import Reads, SessionSearch
 from trilogue.actors.session.retention import Retention
 from trilogue.actors.session.router import Handlers, MessageRouter
 from trilogue.actors.session.submissions import Recalls, SignsOfLife, Submissions
-from trilogue.actors.session.worker_feed import ContestedCommits, WorkerFeed
+from trilogue.actors.session.workers import ContestedCommits, ReadOnlyCalls, WorkerFeed
 
 
 class PartitionServices:

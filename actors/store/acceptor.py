@@ -32,10 +32,9 @@ from trilogue.actors.protocol.format.refusals import Code
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.register import votes
 from trilogue.actors.protocol.register.votes import Ballot, Value, decode_voter_set, is_voter, prepare
-from trilogue.actors.runtime.platforms import platform_problem
 from trilogue.actors.runtime.process import spawn
 from trilogue.actors.runtime.sqlite import FileKind, OlderFormat, OtherFile, open_sqlite
-from trilogue.actors.runtime.system_calls import sync_path
+from trilogue.actors.runtime.system_calls import platform_problem, sync_path
 from trilogue.actors.status import AcceptorStatus
 
 FILE: Final = "register.db"
@@ -67,10 +66,9 @@ class Acceptor:
 
     @classmethod
     def open(cls, directory: Path | None, *, cluster: str, fresh_acceptor: str, limits: Limits) -> Acceptor:
-        """Open the acceptor in `directory`, or create one with the id `fresh_acceptor` (a hex UUID). Blocking.
+        """Open or create the acceptor, in memory without a `directory`. `fresh_acceptor` is a new one's id. Blocking.
 
-        Without a directory, the votes are kept in memory. Raises `Corrupt`, `NewerFormat`, `WrongCluster` or
-        `DirectoryUnusable`.
+        Raises `Corrupt`, `NewerFormat`, `WrongCluster` or `DirectoryUnusable`.
         """
         first_row = "INSERT INTO acceptor VALUES (?, ?)", (fresh_acceptor, cluster)
         if directory is None:

@@ -163,11 +163,7 @@ class FramePositions:
             return places[at]
 
     def prepare(self, segment: int, moves: Iterable[tuple[int, int, int, int]]) -> Iterator[MovedFrames]:
-        """Pack frame moves into small batches for `move`. Each move is (index, old offset, new offset, new size).
-
-        Packing in advance keeps `move` fast. That matters because a compacted segment is unreadable until `move` has updated
-        the positions of all its frames.
-        """
+        """Pack (index, old offset, new offset, new size) ahead, as the segment is unreadable until `move` has finished."""
         moves = iter(moves)
         while some := list(islice(moves, _MOVED_AT_ONCE)):
             yield self._chain.prepare(segment, some)

@@ -26,8 +26,8 @@ from trilogue.actors.journal.medium import Identity
 from trilogue.actors.protocol.errors import DirectoryInUse, DirectoryUnusable, ServerUnusable, Unavailable
 from trilogue.actors.protocol.replication.disk_space import segment_bytes_on
 from trilogue.actors.runtime.locks import DirectoryLock
-from trilogue.actors.runtime.platforms import platform_problem
 from trilogue.actors.runtime.private_files import make_private
+from trilogue.actors.runtime.system_calls import platform_problem
 from trilogue.actors.store.contents import StoreContents
 
 if TYPE_CHECKING:  # The Redis client is slow to import, and a store in files does not need it.

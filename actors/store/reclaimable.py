@@ -92,11 +92,7 @@ class Reclaimable:
     def _count(
         self, index: PartitionIndex, counted: Watermarks | None, watermarks: Watermarks, changes: list[TrimOrEdit]
     ) -> Iterator[None]:
-        """Count the bytes that have become reclaimable since the last count.
-
-        Since then, retention has raised the watermarks from `counted` to `watermarks`, and the trims and edits in `changes`
-        were made. If `counted` is None, all trims in the index are counted.
-        """
+        """Count what the new `watermarks` and the `changes` have freed since `counted`. If that is None, count all trims."""
         earlier = counted or NO_WATERMARKS
         for frames in watermarks.frames_since(earlier):
             for some in self._steps(index, frames):

@@ -63,10 +63,7 @@ class WriteBatch:
 
 
 class WriteQueue:
-    """The only writer of an open journal.
-
-    `on_synced` gets each batch that is on disk, and `on_full` the writers whose responses are lost. Both run on the loop.
-    """
+    """The only writer of a journal. On the loop, `on_synced` gets each synced batch, and `on_full` the unanswered writers."""
 
     def __init__(
         self, journal: Journal, on_synced: Callable[[WriteBatch], None], on_full: Callable[[Iterable[Connection]], None]

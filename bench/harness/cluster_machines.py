@@ -25,7 +25,7 @@ from typing import Any, Final, NamedTuple
 import psutil
 
 from trilogue.actors.protocol.errors import DirectoryUnusable, TrilogueError, Unavailable
-from trilogue.actors.runtime.platforms import check_platform
+from trilogue.actors.runtime.system_calls import check_platform
 from trilogue.bench import limits
 from trilogue.bench.harness.scratch import temporary_directory
 from trilogue.bench.load.driver import BenchSubprocess, ClientWork

@@ -22,7 +22,7 @@ from typing import Any, Final, cast
 import psutil
 
 from trilogue.actors.protocol.errors import Forbidden, TrilogueError, Unavailable
-from trilogue.actors.runtime.platforms import check_platform
+from trilogue.actors.runtime.system_calls import check_platform
 from trilogue.actors.runtime.tasks import for_each
 from trilogue.bench import limits
 from trilogue.bench.harness.cluster_machines import SYSTEM_VARIABLES, ClusterClients, ClusterMachines

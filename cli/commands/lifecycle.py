@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from trilogue.actors.log_records import escape_record
+from trilogue.actors.printable import escape_record
 from trilogue.actors.protocol.errors import UsageError, counted
 from trilogue.actors.protocol.limits import WORKERS_MAX
 from trilogue.cli.commands.options import Address, Commands, Data, Json, flag, named_path, option, seconds_option

@@ -12,7 +12,7 @@ from pathlib import Path
 from trilogue.actors.host_checks import checkup
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.runtime.clocks import wall_us
-from trilogue.actors.runtime.platforms import platform_problem
+from trilogue.actors.runtime.system_calls import platform_problem
 from trilogue.cluster.config.addresses import PORT_TRIES, PORTS, is_free
 from trilogue.cluster.files import read_record
 from trilogue.cluster.health.doctor import Finding, examine_system, of_disk, of_machines

@@ -23,7 +23,7 @@ from trilogue.client import PatternSubscription
 from trilogue.client.client import parts_of
 from trilogue.client.connection.queries import SEQ_MAX, START, Since, check_since
 from trilogue.client.paths import absolute_data_path
-from trilogue.client.reading import pattern_search, selection
+from trilogue.client.reading import listing, pattern_search
 from trilogue.client.reading.pattern_source import check_patterns
 from trilogue.cluster import file_owners, terminal
 from trilogue.cluster.running.locate import LocatedSystem, check_system_responds, client_of
@@ -208,10 +208,10 @@ def _check_newest(limit: int | None, instead: str) -> None:
 
 async def is_pattern(system: LocatedSystem, text: str) -> bool:
     """Return whether `text` is a pattern: it has wildcards, and no session with that exact name has ever had a message."""
-    if not selection.has_wildcards(text):
+    if not listing.has_wildcards(text):
         return False
     async with client_of(system) as client:
-        return not await selection.is_name(parts_of(client).history, text)
+        return not await listing.is_name(parts_of(client).history, text)
 
 
 class PatternTail:

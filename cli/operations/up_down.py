@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 from trilogue import wire
 from trilogue.actors.protocol.errors import LaunchError, NotAuthorized, SettingsDiffer, TrilogueError, Unavailable
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
-from trilogue.actors.runtime.platforms import check_platform
+from trilogue.actors.runtime.system_calls import check_platform
 from trilogue.cli.operations.project_records import record_up, yield_to_up
 from trilogue.client.connection.projects import systems_of_up
 from trilogue.cluster import file_owners, files

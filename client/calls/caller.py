@@ -19,12 +19,13 @@ import asyncio
 import math
 from collections.abc import Awaitable, Collection, Mapping
 from contextlib import suppress
+from dataclasses import dataclass
 from functools import partial
 from time import time_ns
 from typing import Any, Final, Protocol, cast
 
 from trilogue import wire
-from trilogue.actors.net.pending_requests import SCAN_GAP_S_EACH
+from trilogue.actors.net.connection import SCAN_GAP_S_EACH
 from trilogue.actors.net.request_strategies import retry_until
 from trilogue.actors.protocol.errors import CallTimeout, ConflictingKey, Forbidden, NoResult, TrilogueError, Unavailable
 from trilogue.actors.protocol.format.handler_sessions import Stall
@@ -34,16 +35,14 @@ from trilogue.actors.protocol.messages import Ack
 from trilogue.actors.protocol.sequencing.restricted_calls import marked, not_exposed
 from trilogue.actors.runtime.tasks import Tasks, Timer
 from trilogue.client.calls import large_calls, tracer
-from trilogue.client.calls.early_results import EarlyResults, Listening
 from trilogue.client.calls.events import CallProgress, EventSource
 from trilogue.client.calls.interface import MethodInterface
 from trilogue.client.calls.large_calls import DetachedBody, LargeCalls, StoredValues, Transfers
-from trilogue.client.calls.own_calls import own_body
 from trilogue.client.calls.pending_schedules import PendingSchedule
 from trilogue.client.calls.repeats import CallIdentity, OriginalCall, Originals, original_body
-from trilogue.client.calls.stalls import StallWatchers, stalled_error
+from trilogue.client.calls.waiting import EarlyResults, Listening, StallWatchers, stalled_error
 from trilogue.client.connection.links import Links, PartitionLink
-from trilogue.client.connection.queries import History
+from trilogue.client.connection.queries import History, own_body
 from trilogue.client.outbox.input_sizes import check_size
 from trilogue.client.outbox.outbox import Outbox
 from trilogue.client.outbox.partition_flow import PartitionFlow
@@ -67,25 +66,20 @@ ADVICE: Final = "is a worker running, or is the actor blocked? See `trilogue han
 class StoredCalls(Protocol):
     """What a reference needs from an actor's commits. ``commit_io.stored_calls`` implements it."""
 
-    async def is_done(self, group: str, session: str, seq: int) -> bool:
-        """Implement `CallHandle.done`."""
-
-    async def progress(self, group: str, session: str, seq: int) -> CallProgress:
-        """Implement `CallHandle.progress`."""
+    async def is_done(self, group: str, session: str, seq: int) -> bool: ...
+    async def progress(self, group: str, session: str, seq: int) -> CallProgress: ...
 
     async def unfinished(self, group: str, session: str, method: str) -> int:
         """Return the seq for `ActorMethod.handle` without an argument."""
 
-    async def cancel(self, group: str, session: str, seq: int, running: bool) -> bool:
-        """Implement `CallHandle.cancel`."""
+    async def cancel(self, group: str, session: str, seq: int, running: bool) -> bool: ...
 
     async def signal(
         self, group: str, session: str, seq: int, signal: OutgoingSignal, *, is_from_handler: bool = False
     ) -> bool | None:
         """Implement `CallHandle.signal`. None says that a failed call keeps the signal."""
 
-    async def resume(self, group: str, session: str, seq: int, choice: Choice | None) -> int:
-        """Return the seq for `CallHandle.resume`."""
+    async def resume(self, group: str, session: str, seq: int, choice: Choice | None) -> int: ...
 
     async def resumed_as(self, group: str, session: str, seq: int) -> int | None:
         """Return the seq of the call's present run, if that is a later one (``commit_io.kept_failures``)."""
@@ -93,14 +87,12 @@ class StoredCalls(Protocol):
     async def continuations(self, calls: Mapping[tuple[str, str], Collection[int]]) -> dict[tuple[str, int], bytes]:
         """Return the packed continuation of each call that has failed, by session and seq. `calls` is by group and session."""
 
-    def events(self, group: str, session: str, seq: int, after: int) -> EventSource:
-        """Implement `CallHandle.events`."""
+    def events(self, group: str, session: str, seq: int, after: int) -> EventSource: ...
 
     async def check_schedule(self, group: str, session: str, body: bytes, method: MethodInterface) -> None:
         """Raise `UsageError` if the actor would refuse this SCHEDULE message, as far as that can be found out at once."""
 
-    async def schedules(self, group: str, session: str, method: str, timeout_s: float | None) -> list[PendingSchedule]:
-        """Implement `ActorMethod.schedules`."""
+    async def schedules(self, group: str, session: str, method: str, timeout_s: float | None) -> list[PendingSchedule]: ...
 
 
 class RepeatedOutcome(bytes):
@@ -109,43 +101,25 @@ class RepeatedOutcome(bytes):
     seq: int
 
 
+@dataclass(eq=False, slots=True)
 class _Wait:
     """One caller that waits for a call's outcome, or only for the call's ack. The outbox uses it as the message's `Waiter`."""
 
-    __slots__ = (
-        "_caller",
-        "began_s",
-        "flow",
-        "future",
-        "group",
-        "is_listed",
-        "is_patient",
-        "is_repeat",
-        "original",
-        "round",
-        "seq",
-        "session",
-        "stall",
-        "timeout_s",
-        "wants_outcome",
-    )
-
-    def __init__(self, caller: Caller, group: str, session: str, timeout_s: float | None, wants_outcome: bool) -> None:
-        self._caller = caller
-        self.group = group
-        self.session = session
-        self.wants_outcome = wants_outcome
-        self.timeout_s = math.inf if timeout_s is None else timeout_s
-        self.future: asyncio.Future[Any] = caller.loop.create_future()
-        self.began_s = caller.loop.time()
-        self.seq = 0
-        self.is_repeat = False
-        self.is_patient = False  # True if a stall does not end it.
-        self.stall: tuple[float, Stall] | None = None  # With the time at which that ends it.
-        self.is_listed = False  # True once a reminder has listed the call.
-        self.flow: PartitionFlow | None = None  # Set if this client has sent the call.
-        self.original: OriginalCall | None = None  # Set if the call has a key.
-        self.round = 0  # Identifies the group of calls in which the `Pacer` counts this call's result as outstanding.
+    _caller: Caller
+    group: str
+    session: str
+    timeout_s: float
+    wants_outcome: bool
+    future: asyncio.Future[Any]
+    began_s: float
+    seq: int = 0
+    is_repeat: bool = False
+    is_patient: bool = False  # True if a stall does not end it.
+    stall: tuple[float, Stall] | None = None  # With the time at which that ends it.
+    is_listed: bool = False  # True once a reminder has listed the call.
+    flow: PartitionFlow | None = None  # Set if this client has sent the call.
+    original: OriginalCall | None = None  # Set if the call has a key.
+    round: int = 0  # Identifies the group of calls in which the `Pacer` counts this call's result as outstanding.
 
     def done(self) -> bool:
         return self.future.done()
@@ -261,7 +235,7 @@ class Caller:
         self._check_callable(session)
         link = self._links.link((await self._links.layout()).log_of(session))
         self._links.notify(self)
-        self.expect(wait := _Wait(self, group, session, timeout_s, True), seq)
+        self.expect(wait := self._new_wait(group, session, timeout_s, True), seq)
         wait.is_patient = not is_for_user
         self._request(link, wait)
         outcome: bytes = await self._wait(wait, is_for_user)
@@ -286,7 +260,7 @@ class Caller:
 
     def announced_outcome(self, group: str, session: str, seq: int, timeout_s: float | None) -> Awaitable[bytes]:
         """Wait for an outcome that `early_outcome` has just found to be on its way. Also raises `NoResult`."""
-        self.expect(wait := _Wait(self, group, session, timeout_s, True), seq)
+        self.expect(wait := self._new_wait(group, session, timeout_s, True), seq)
         wait.is_patient = True
         return self._wait(wait, resolves=False)
 
@@ -308,7 +282,7 @@ class Caller:
         return b"".join(message.body for message in await History(self._links).left(session, seq - 1, seq))
 
     def may_read(self, session: str) -> bool:
-        """Return whether this client may see all calls to an actor. Otherwise it sees only its ``own_calls``."""
+        """Return whether this client may see all calls to an actor. Otherwise it sees only its own."""
         return (rights := self._outbox.rights()) is None or bool(rights.may("read")(session))
 
     async def query(self, group: str, session: str, body: bytes, timeout_s: float | None, sender: str | None = None) -> bytes:
@@ -490,6 +464,10 @@ class Caller:
 
         return spans.until(span, run())
 
+    def _new_wait(self, group: str, session: str, timeout_s: float | None, wants_outcome: bool) -> _Wait:
+        limit_s = math.inf if timeout_s is None else timeout_s
+        return _Wait(self, group, session, limit_s, wants_outcome, self.loop.create_future(), self.loop.time())
+
     def _enqueue(
         self,
         group: str,
@@ -513,7 +491,7 @@ class Caller:
             body, attachment = self.large.split(group, session, body, self.is_restricted)
         if self.acts_for_members:
             body = HeadedBody(body_in(body), marked(body.headers if isinstance(body, HeadedBody) else b"", self.acts_for_owner))
-        wait = _Wait(self, group, session, timeout_s, waits)
+        wait = self._new_wait(group, session, timeout_s, waits)
         if key is None:
             if attachment is None:
                 wait.flow = self._outbox.enqueue(session, body, sender, wait, time_ns() // 1000, None, True)

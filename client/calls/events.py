@@ -64,8 +64,7 @@ class EventSource(Protocol):
     async def batch(self) -> list[CallEvent]:
         """Wait for the next events. Return an empty list at the end. A cancelled wait consumes no event."""
 
-    def close(self) -> None:
-        """Stop reading. Any thread may call this."""
+    def close(self) -> None: ...
 
 
 class CallEvents(AsyncIterator[CallEvent]):

@@ -88,10 +88,7 @@ class MethodInterface:
     def encode(
         self, positional: Sequence[Any], named: Mapping[str, Any], too_large: Callable[[int], Exception] = FarTooLarge
     ) -> dict[str, bytes]:
-        """Encode a call's arguments, in the order of the parameters. Raises `InvalidArguments`.
-
-        `too_large` makes the error for an argument that is far above the limit, from the bytes that it takes at least.
-        """
+        """Encode the arguments in order. Raises `InvalidArguments`, or `too_large` of a size that is far above the limit."""
         values = self.values
         if named or len(positional) not in self._counts:
             bound = self._bind(positional, named).items()
@@ -119,10 +116,7 @@ class MethodInterface:
         return bound
 
     def decode(self, arguments: Arguments, is_json: bool, known: dict[str, Any] | None = None) -> dict[str, Any]:
-        """Decode and validate a stored call's arguments, and add the defaults that a ``Field(…)`` gives.
-
-        `known` has further values. Raises `InvalidArguments` if the arguments do not fit this version of the method.
-        """
+        """Decode and validate stored arguments, beside those `known`, and add `Field` defaults. Raises `InvalidArguments`."""
         values, decoded = self.values, known or {}
         for name, encoded in arguments.items():
             if name not in values or type(encoded) is not (str if is_json else bytes):

@@ -80,8 +80,7 @@ _UPGRADE: Final = Failure(
 class StoredValues(Protocol):
     """What a caller needs from ``direct.value_store``."""
 
-    async def write_arguments(self, actor: str, value: LargeValue) -> None:
-        """Store a value under a lease."""
+    async def write_arguments(self, actor: str, value: LargeValue) -> None: ...
 
     async def read(self, actor: str, ref: ValueRef) -> bytes | None:
         """Return a value, or None if it is not stored."""

@@ -18,7 +18,7 @@ from trilogue.client.calls.large_calls import detached
 from trilogue.client.calls.pending_schedules import ScheduledCall, listed_arguments
 from trilogue.client.calls.unfinished import ClientExpression, ClientExpressions, Scheduler
 from trilogue.client.connection.queries import SEQ_MAX, check_count
-from trilogue.client.handler_writes import check_write, running_handler
+from trilogue.client.ownership import check_write, running_handler
 from trilogue.commits.calls import call_messages
 from trilogue.commits.calls.call_messages import SCHEDULE, CallMessage, OutgoingSignal
 from trilogue.commits.calls.continuations import choice_of, resumed_text
@@ -58,8 +58,7 @@ def signal_for(method: MethodInterface, name: str, value: Any, key: str | None) 
 class RunInClient(Protocol):
     """Runs a coroutine function in the thread of a `SyncClient`, and returns its result."""
 
-    def __call__[T](self, work: Callable[[], Coroutine[Any, Any, T]], /) -> T:
-        """Run `work()`."""
+    def __call__[T](self, work: Callable[[], Coroutine[Any, Any, T]], /) -> T: ...
 
 
 class ActorMethod[**P, R]:

@@ -33,15 +33,10 @@ class HandleRequests(Protocol):
     """The running event's requests about stored calls. `ChildHandle` and `OneWayMethod` document them."""
 
     def start(self, call: OutgoingCall) -> Awaitable[StoredCall]: ...
-
     def find(self, call: OutgoingCall, seq: int | None) -> Awaitable[StoredCall]: ...
-
     def result(self, stored: StoredCall, value_of: Callable[[bytes], Any]) -> Awaitable[Any]: ...
-
     def done(self, stored: StoredCall) -> Awaitable[bool]: ...
-
     def cancel(self, stored: StoredCall, running: bool) -> Awaitable[bool]: ...
-
     def signal(self, stored: StoredCall, signal: OutgoingSignal) -> Awaitable[bool]: ...
 
 
@@ -49,8 +44,7 @@ class HandleOwner(Protocol):
     def _handle_requests(self, verb: str) -> HandleRequests:
         """Return the current event's requests. Raises `UsageError` where the verb cannot be used."""
 
-    def _expressions(self) -> Expressions:
-        """Return the current event's expressions."""
+    def _expressions(self) -> Expressions: ...
 
 
 def when_awaited[T](

@@ -23,6 +23,7 @@ import copy
 import math
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Container
+from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 from trilogue.actors.protocol.errors import CallTimeout, ConflictingKey, Forbidden, MessageTooLarge, Unavailable
@@ -52,33 +53,20 @@ class CallIdentity(NamedTuple):
     body: bytes
 
 
+@dataclass(eq=False, slots=True)
 class OriginalCall:
     """A call with a key. The outbox uses it as the message's `Waiter`."""
 
-    __slots__ = (
-        "_originals",
-        "ack",
-        "flow",
-        "identity",
-        "keeps_outcome",
-        "kept_us",
-        "outcome",
-        "requested_s",
-        "ticket",
-        "waits",
-    )
-
-    def __init__(self, originals: Originals, identity: CallIdentity, keeps_outcome: bool) -> None:
-        self._originals = originals
-        self.identity = identity
-        self.keeps_outcome = keeps_outcome
-        self.waits: dict[Waiter, bool] = {}  # {a caller that waits for the ack: whether it has joined}
-        self.flow: PartitionFlow | None = None  # Set while the message is in the outbox.
-        self.ticket = 0
-        self.ack: Ack | None = None
-        self.outcome = b""
-        self.requested_s = -math.inf  # When the SessionActor was last asked for the result, in event loop time.
-        self.kept_us = 0
+    _originals: Originals
+    identity: CallIdentity
+    keeps_outcome: bool
+    waits: dict[Waiter, bool] = field(default_factory=dict)  # {a caller that waits for the ack: whether it has joined}
+    flow: PartitionFlow | None = None  # Set while the message is in the outbox.
+    ticket: int = 0
+    ack: Ack | None = None
+    outcome: bytes = b""
+    requested_s: float = -math.inf  # When the SessionActor was last asked for the result, in event loop time.
+    kept_us: int = 0
 
     def done(self) -> bool:
         return self.flow is None

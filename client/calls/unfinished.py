@@ -31,8 +31,7 @@ class Expression(Protocol):
     def mistake(self) -> str:
         """What is wrong if the expression stays unfinished."""
 
-    def finish(self) -> None:
-        """Note that the second half has come."""
+    def finish(self) -> None: ...
 
 
 class ClientExpressions:

@@ -71,10 +71,7 @@ async def write_chunks(
 async def read_state(
     access: PartitionAccess, names: GroupSessionNames, session: str, packed: bytes, attempts: Attempts = once
 ) -> StoredState | None:
-    """Load the state of a commit whose `state` field is `packed`. Return None if the commit is outdated.
-
-    If chunks of the newest commit are missing, the state is the manifest itself, which `StateCodec` refuses to load.
-    """
+    """Load a commit's `packed` state, or None if that is outdated. Lost chunks leave a manifest, which `StateCodec` refuses."""
     if not chunked_log.is_manifest(packed):
         return inline(packed)
     reader = StateReader(packed)

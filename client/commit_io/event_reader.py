@@ -3,7 +3,7 @@
 - A reader first reads pages of what is stored, and then subscribes. A division or a trim makes it read pages again.
 - A call's events are stored before its last commit. So the reader ends at the last record that it finds after the outcome.
 - An event that is read together with its discard is left out.
-- A token that may not read the actor cannot subscribe. It polls for the records of its own call (``own_calls``).
+- A token that may not read the actor cannot subscribe. It polls for the records of its own call (`OwnEvents`).
 
 `CallHandle.progress` is answered here too, without reading a journal.
 """
@@ -23,10 +23,9 @@ from trilogue.actors.protocol.layout import Layout
 from trilogue.actors.runtime.clocks import time_of
 from trilogue.client import ownership
 from trilogue.client.calls.events import CallEvent, CallProgress
-from trilogue.client.calls.own_calls import OwnEvents, own_body, standing_of
 from trilogue.client.commit_io import cancelling, kept_failures
 from trilogue.client.commit_io.partition_io import PartitionAccess, access_to, read_limits, retry_forever, with_partition_for
-from trilogue.client.connection.queries import History
+from trilogue.client.connection.queries import History, OwnEvents, own_body, standing_of
 from trilogue.client.parts import ClientParts
 from trilogue.client.reading.subscriptions import Subscription
 from trilogue.commits.calls.outcomes import is_cancellation, is_error
@@ -47,10 +46,7 @@ async def record_at(history: History, name: str, number: int) -> EventRecord:
 
 
 async def last_before(history: History, name: str, seq: int, upto: int) -> tuple[int, int]:
-    """Return the number of the last record up to `upto` that precedes all records of the calls from `seq` on.
-
-    Also return the `highest` of record `upto`, or 0 if that is gone.
-    """
+    """Return the last record up to `upto` that precedes all of the calls from `seq` on, and the `highest` of `upto`, or 0."""
     number, newest = await _last_with(history, name, upto, lambda record: record.highest < seq)
     return number, newest.highest
 

@@ -142,10 +142,7 @@ class PartitionAccess:
         return await self._bulk.stores_of(self.log).ask(read, wire.States([wire.SessionStateQuery(session, [sender_id], [])]))
 
     async def frames(self, above: int, upto: int, gone_above: float = math.inf) -> tuple[int, list[Any]]:
-        """Read the feed's runs from a store, from frame `above` + 1 to at most `upto`. Return (last frame read, runs).
-
-        After the frame `gone_above`, this includes trimmed runs that are compacted, so that a worker finds the gap.
-        """
+        """Return the last frame read, and the feed's runs after `above`. Trimmed ones after `gone_above` reveal gaps."""
 
         def runs_in(frame: bytes) -> Iterator[Any]:
             for item in records.unpack_items(payload_of_records(frame)):

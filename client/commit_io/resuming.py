@@ -16,8 +16,7 @@ from trilogue.actors.protocol.errors import NoResult, UsageError
 from trilogue.actors.protocol.ids import OUTBOX_ID_HEX_DIGITS, partition_of, sender_id_of
 from trilogue.actors.protocol.layout import Layout
 from trilogue.client.commit_io import kept_failures
-from trilogue.client.commit_io.erased_failures import erase, erase_withdrawn, is_withdrawn
-from trilogue.client.commit_io.kept_failures import failures_of_all, publish, read_work
+from trilogue.client.commit_io.kept_failures import erase, erase_withdrawn, failures_of_all, is_withdrawn, publish, read_work
 from trilogue.client.commit_io.partition_io import PartitionAccess, with_partition_for
 from trilogue.client.parts import ClientParts
 from trilogue.commits.calls.call_messages import pack_call, unpack_call
@@ -82,7 +81,7 @@ async def _resume(
     ack = await access.writes.write(session, RESUMING_SENDER, 1, body, outbox_id, access.layout)
     await publish(access, names, session, note := failure.resumed_by(ack.seq))
     actor.add([note])
-    if await is_withdrawn(access, names, actor, failure.continuation):  # Checking afterwards (``erased_failures``).
+    if await is_withdrawn(access, names, actor, failure.continuation):  # Checking afterwards (``kept_failures``).
         await erase(access, session, [ack.seq] if ack.seq > (await access.history.extent(session)).deleted_upto else [])
         await erase_withdrawn(access, names, session)
     return ack.seq

@@ -21,8 +21,7 @@ from trilogue.actors.protocol.format.handler_sessions import archived_results, c
 from trilogue.actors.protocol.format.records import Run
 from trilogue.actors.protocol.ids import OUTBOX_ID_HEX_DIGITS, check_session, sender_id_of
 from trilogue.client.commit_io.chunk_io import journal_of, with_timers
-from trilogue.client.commit_io.erased_failures import erase_copies
-from trilogue.client.commit_io.kept_failures import failures_of, read_work
+from trilogue.client.commit_io.kept_failures import erase_copies, failures_of, read_work
 from trilogue.client.commit_io.partition_io import PartitionAccess, access_to, partitions_of_handler
 from trilogue.client.connection.routes import Divided
 from trilogue.client.direct.value_store import ValueHeader, ValueNote, ValueUse, header_at
@@ -340,10 +339,7 @@ async def review_for(access: PartitionAccess, session: str, *, honours_leases: b
 
 @asynccontextmanager
 async def freeing_values(parts: ClientParts, session: str, seq: int | None = None) -> AsyncIterator[None]:
-    """Delete the values and kept copies of the messages that the block removes. A restricted token leaves that to workers.
-
-    `seq` is the only message that the block changes, if there is only one.
-    """
+    """Delete the values and copies of what the block removes, or of `seq` alone. A restricted token leaves that to workers."""
 
     async def prepare(_: object) -> ValueReview | None:
         if parts.links.routes.trust.rights is not None:

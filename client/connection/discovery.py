@@ -1,5 +1,5 @@
 """Finds the system, trying in order: an argument, the environment, the system that this process belongs to, this process's Ray
-cluster, the system of its program (``programs``), the default run file (``projects``), and the Ray cluster at RAY_ADDRESS.
+cluster, the system of its program, the default run file (``projects``), and the Ray cluster at RAY_ADDRESS.
 
 Only an argument takes precedence over a test's system. Ray is used in this process only if the program has imported it.
 Otherwise a child process asks Ray, because a program can connect to Ray only once.
@@ -18,16 +18,15 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from trilogue.actors.net import in_memory
+from trilogue.actors.net.addresses import split_addresses
 from trilogue.actors.net.request_strategies import first_response
 from trilogue.actors.net.tokens import Trust, read_token
 from trilogue.actors.protocol.errors import NotAuthorized, Unavailable, UsageError
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, RAY_ANSWER_S, RAY_HEDGE_S
 from trilogue.actors.text_files import read_text
 from trilogue.client import ownership
-from trilogue.client.addresses import split_addresses
-from trilogue.client.connection import programs
-from trilogue.client.connection.programs import Use, programs_records, ray_job
-from trilogue.client.connection.projects import all_run_files, default_run_file, several_systems
+from trilogue.client.connection import projects
+from trilogue.client.connection.projects import Use, all_run_files, default_run_file, programs_records, ray_job, several_systems
 from trilogue.client.connection.projects import run_file as run_file
 from trilogue.client.connection.ray_calls import await_ray
 
@@ -131,24 +130,24 @@ os.register_at_fork(after_in_child=_begin_child)
 def add_own(system: OwnSystem, job: str = "") -> None:
     """Make this the system of this process, of its descendants, and of the tasks of this Ray job."""
     own_systems.append(system)
-    programs.record(id(system), Use.OWN, *system, job)
+    projects.record(id(system), Use.OWN, *system, job)
 
 
 def remove_own(system: OwnSystem) -> None:
     own_systems.remove(system)
-    programs.withdraw(id(system))
+    projects.withdraw(id(system))
 
 
 @contextlib.contextmanager
 def testing_with(addresses: list[str], token: str) -> Iterator[None]:
     """During the block, keep this process and its descendants from finding any other system."""
     test_systems.append(system := DiscoveredSystem(addresses, token, "trilogue.testing"))
-    programs.record(id(system), Use.TEST, addresses, token, "", "")
+    projects.record(id(system), Use.TEST, addresses, token, "", "")
     try:
         yield
     finally:
         test_systems[:] = [one for one in test_systems if one is not system]
-        programs.withdraw(id(system))
+        projects.withdraw(id(system))
 
 
 def ancestors_test_system() -> DiscoveredSystem | None:
@@ -274,13 +273,13 @@ def remember(found: DiscoveredSystem, namespace: str, token_file: str = "") -> N
     """Cache a system that this process has launched or found, and record it for the process's descendants."""
     known = _known.pop(namespace, None)
     if known is None or known._replace(source=found.source) != found:
-        programs.record(namespace, Use.THROUGH_RAY, found.addresses, found.token, token_file, found.tls)
+        projects.record(namespace, Use.THROUGH_RAY, found.addresses, found.token, token_file, found.tls)
     _known[namespace] = found
 
 
 def forget(namespace: str) -> None:
     _known.pop(namespace, None)
-    programs.withdraw(namespace)
+    projects.withdraw(namespace)
 
 
 async def from_ray() -> DiscoveredSystem | None:

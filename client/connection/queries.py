@@ -1,4 +1,4 @@
-"""Requests to SessionActors that read a session's history, seek by time, get its head (last seq) or trim it.
+"""Short requests to SessionActors: a session's history, its head (last seq), a seek by time, a trim, an own call or a signal.
 
 A page may be shorter than requested, and the next page continues from its end, so a result never has a gap. A read without a
 limit returns all messages up to the head that its first page reports, or raises. While the client yields to light users
@@ -9,6 +9,11 @@ If the first message of a page was trimmed, `HistoryTrimmed` is raised and earli
 newest messages (`last=`) omits trimmed messages instead. A read without a position (`START`) begins after the session's deleted
 messages, so that a deleted session reads like a new one. A read from a time (`since=`) starts at the first message that is not
 older than that time, and that follows `after`, even if that message is trimmed or deleted.
+
+A token that may call an actor, but not read it, can read only its *own* calls (``session.call_results``).
+
+A *signal* is a small value that a SessionActor passes to the gateways that subscribe to a session. It has no seq, and is not
+stored. It may be lost, or arrive twice after a lost connection. It is soon outdated, and so not sent after `SIGNAL_WAIT_S`.
 """
 
 import asyncio
@@ -20,9 +25,10 @@ from operator import attrgetter, ne
 from typing import Any, Final, NamedTuple
 
 from trilogue import wire
-from trilogue.actors.protocol.errors import HistoryTrimmed, InvalidRange, Unavailable, UsageError
+from trilogue.actors.protocol.errors import Forbidden, HistoryTrimmed, InvalidRange, Unavailable, UsageError
 from trilogue.actors.protocol.format.blocks import reader_runs_of
-from trilogue.actors.protocol.format.records import Run
+from trilogue.actors.protocol.format.handler_sessions import Standing
+from trilogue.actors.protocol.format.records import RUN, Run
 from trilogue.actors.protocol.ids import check_session, partition_of
 from trilogue.actors.protocol.layout import Layout
 from trilogue.actors.protocol.messages import Message
@@ -40,6 +46,7 @@ type Since = datetime | timedelta
 
 type AskAbout[Item] = Callable[[list[str], Layout], Awaitable[list[Item]]]
 """Requests one item for each of these sessions, which are in one partition of the layout."""
+SIGNAL_WAIT_S: Final = 2.0
 
 
 class Start(int):
@@ -100,10 +107,7 @@ class Extent(NamedTuple):
 
 
 class History:
-    """Reads and trims sessions for one client.
-
-    A division renames internal sessions. If the names were chosen under a `layout`, every call raises `Divided` after its end.
-    """
+    """Reads and trims sessions. With a `layout`, calls raise `Divided` after its end, which renames internal sessions."""
 
     def __init__(self, links: Links, layout: Layout | None = None) -> None:
         self.links = links
@@ -187,10 +191,7 @@ class History:
         return await self._pages(session, start, limit and min(limit, position.last_seq - start))
 
     async def seek(self, sessions: Iterable[str], since: Since, *, with_gone: bool = False) -> dict[str, TimePosition]:
-        """Find the position of the time `since` among each session's available messages, or with `with_gone` among all.
-
-        A `timedelta` is measured in log time, so this machine's clock does not matter.
-        """
+        """Locate `since` among the available messages, or `with_gone` among all. A `timedelta` is measured in log time."""
         time = check_since(since)
 
         async def seek_in(names: list[str], layout: Layout) -> list[TimePosition]:
@@ -396,3 +397,42 @@ def _read_newest(session: str, seen: int, response: tuple[wire.HistoryPage, int]
         return [], head
     page.check_page(session)
     return MessagePage([page]).messages(), head
+
+
+async def own_body(links: Links, session: str, seq: int) -> bytes:
+    """Return the message of the token's own call. Raises `Forbidden` for any other seq, and `Unavailable`."""
+    body: bytes = await _ask(links, session, seq)
+    return body
+
+
+async def standing_of(links: Links, group: str, session: str, seq: int) -> Standing:
+    """Return where a stored call stands, for any token that may see it. Raises `Forbidden` and `Unavailable`."""
+    return Standing(**await _ask(links, session, seq, group, 0, None))
+
+
+async def _ask(links: Links, session: str, seq: int, *more: Any) -> Any:
+    if (response := await links.ask(session, lambda response: response, wire.OwnCall(session, seq, *more))) is None:
+        text = f"call {seq} to {session!r} was not made with this token's name, or its message is gone"
+        raise Forbidden(f"{text}: ask for a token that may read all calls (`trilogue tokens new --read …`)")
+    return response
+
+
+class OwnEvents(History):
+    def __init__(self, links: Links, group: str, actor: str, seq: int) -> None:
+        super().__init__(links)
+        self._call = actor, seq, group
+
+    async def page(self, session: str, after: int, limit: int, size_bytes: int | None = None) -> tuple[list[Run], int]:
+        bodies, head = await _ask(self.links, *self._call, after, min(limit, self._messages_max))
+        if type(bodies) is int:
+            raise HistoryTrimmed(session, after + 1, bodies)
+        return [Run(RUN, session, "", 0, after + 1, 0, [], bodies)] if bodies else [], head
+
+    async def heads(self, sessions: Iterable[str]) -> dict[str, int]:
+        return {session: (await self.page(session, SEQ_MAX, 1))[1] for session in sessions}
+
+
+async def send_signal(links: Links, signal: wire.Signal) -> None:
+    """Return when the session's SessionActor has passed the signal on. Raises `Unavailable`."""
+    deadline = asyncio.get_running_loop().time() + SIGNAL_WAIT_S
+    await links.ask(signal.session, lambda _: None, signal, deadline=deadline)

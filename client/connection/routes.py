@@ -17,8 +17,11 @@
   attempts that the backoff allows. So a look-up queries only one of them, unless no other address responds.
 - *Divisions.* Routes are kept by log number (``protocol.layout``). If responses have different layouts, the greater one wins. A
   DIVIDED message counts as a response.
-- *Restores.* Once a connection shows that the system was restored, all connection attempts fail (``restores``).
 - *One system.* A client keeps to one system. It uses no connection to another, even if that has taken over an address.
+- *Restores.* The first start of a backup gives the system a random *restore id*, which its actors report in each handshake.
+  Unlike an epoch, it tells two restores of one backup apart. A restored system reuses seqs, frames, epochs and layouts, so all
+  that the client and its program know may be wrong. Once a connection reports another id, all connection attempts fail, and the
+  client ends with `ProofOfLoss`.
 """
 
 import asyncio
@@ -27,14 +30,15 @@ import random
 from collections import Counter
 from collections.abc import Callable, Coroutine
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from trilogue import wire
 from trilogue.actors.net.connection import Connection, OnClosed, OnMessage, Refused
 from trilogue.actors.net.dialling import connect
 from trilogue.actors.net.request_strategies import first_response
 from trilogue.actors.net.tokens import Trust
-from trilogue.actors.protocol.errors import NotAuthorized, ProtocolError, TrilogueError, Unavailable
+from trilogue.actors.protocol.errors import NotAuthorized, ProofOfLoss, ProtocolError, TrilogueError, Unavailable
+from trilogue.actors.protocol.format.marks import NO_SETBACKS, Setbacks
 from trilogue.actors.protocol.ids import PARTITIONS_MAX
 from trilogue.actors.protocol.layout import GENERATIONS_MAX, Layout
 from trilogue.actors.protocol.limits import ADDRESSES_MAX, WHERE_AT_ONCE, Limits
@@ -42,7 +46,42 @@ from trilogue.actors.protocol.timing.backoff import ReconnectPacer
 from trilogue.actors.protocol.timing.failure_detector import ResponseTime
 from trilogue.actors.runtime.tasks import Tasks, Timer, shielded
 from trilogue.client.connection.discovery import DiscoveredSystem
-from trilogue.client.connection.restores import RestoreWatch
+
+RESTORED: Final = (
+    "the system was restored from a backup, so messages that this client has sent or read may be gone, and their seqs are used "
+    "again: open a new client, and do not continue from seqs or call handles that are newer than the backup"
+)
+
+
+class RestoreWatch:
+    def __init__(self) -> None:
+        self.restore_id: str | None = None  # None until an actor has been reached, and "" if the system was never restored.
+        self.has_noticed = False
+        self.setbacks = NO_SETBACKS  # As far as the writers have reported them.
+        self.salt = 0  # `SessionConfig.salt`, likewise.
+        self.listeners: list[Callable[[], object]] = []  # Called once, when a restore is noticed.
+
+    def admits(self, connection: Connection, cluster: str | None) -> bool:
+        """Return whether the client may use a new connection. `cluster` is the id of the client's system, if it is known."""
+        if not self.has_noticed and cluster in (None, connection.peer_info.get("cluster")):
+            reported = connection.peer_info.get("restore")
+            if self.restore_id is None:
+                self.restore_id = reported
+            elif reported not in (None, self.restore_id):
+                self.has_noticed = True
+                for notify in self.listeners:
+                    notify()
+            if not self.has_noticed:
+                self.learn(connection.peer_info.get("setbacks"))
+                self.salt = self.salt or connection.peer_info.get("salt", 0)
+        return not self.has_noticed
+
+    def learn(self, setbacks: object) -> None:
+        self.setbacks = self.setbacks.including(Setbacks.of(setbacks))
+
+    def check(self) -> None:
+        if self.has_noticed:
+            raise ProofOfLoss(RESTORED)
 
 
 class Divided(TrilogueError):

@@ -11,12 +11,12 @@
 
 import asyncio
 import contextlib
-from collections import OrderedDict
 from collections.abc import Mapping
 from functools import partial
 from typing import Any, Final, NamedTuple
 
 from trilogue import wire
+from trilogue.actors.protocol.caches import BoundedCache
 from trilogue.actors.protocol.errors import HistoryTrimmed, TrilogueError, Unavailable
 from trilogue.actors.protocol.format import grants
 from trilogue.actors.protocol.format.grants import Change, Grant, GrantTable, shown
@@ -65,9 +65,8 @@ class Grants:
         self._tasks = tasks
         self._unasked: dict[int, _Batch] = {}  # by log
         self._batches = 0
-        self._tables = OrderedDict[str, GrantTable]()  # Of the sessions that this client has last checked for compaction.
-        self._cached = OrderedDict[str, GrantTable]()  # By session, the least recently read first.
-        self._cached_grants = 0
+        self._tables = BoundedCache[str, GrantTable](TABLES_KEPT_MAX)  # Of the sessions last checked for compaction.
+        self._cached = BoundedCache[str, GrantTable](CACHED_GRANTS_MAX, lambda table: len(table.levels) + _MEMBER_GRANTS)
 
     async def of(self, member: str) -> dict[str, Any]:
         return {session: shown(grant) for session, grant in sorted((await self.levels(member)).items())}
@@ -78,12 +77,7 @@ class Grants:
         self._links.routes.trust.need_all_rights("read grants")
         head = await self.confirmed_head(session)
         table, _ = await self.read(session, self._cached.get(session) or GrantTable(), head)
-        if (former := self._cached.pop(session, None)) is not None:
-            self._cached_grants -= len(former.levels) + _MEMBER_GRANTS
-        self._cached[session] = table
-        self._cached_grants += len(table.levels) + _MEMBER_GRANTS
-        while self._cached_grants > CACHED_GRANTS_MAX:
-            self._cached_grants -= len(self._cached.popitem(last=False)[1].levels) + _MEMBER_GRANTS
+        self._cached.put(session, table)
         return table.levels
 
     async def give(self, member: str, changes: Mapping[str, Change]) -> None:
@@ -114,10 +108,7 @@ class Grants:
         return result
 
     async def end(self, session: str) -> bool:
-        """Revoke every grant of the session, and wait until no gateway honours one. The right to trim the session suffices.
-
-        Return whether the session had grants, which only the system's token is told.
-        """
+        """Revoke all grants until no gateway honours one. The right to trim suffices; only the system's token learns of any."""
         holders = set[str]()
 
         async def end_in(log: int) -> None:
@@ -165,13 +156,13 @@ class Grants:
         return self._tasks.spawn(run(), "trilogue-grants")
 
     async def _compact(self, session: str) -> None:
-        table, _ = await self.read(session, self._tables.pop(session, GrantTable()))
+        known = self._tables.get(session) or GrantTable()
+        self._tables.drop(session)
+        table, _ = await self.read(session, known)
         if table.is_bloated:  # A kept table also counts the entries that another client has trimmed since.
             table, _ = await self.read(session, GrantTable())
         if not table.is_bloated:
-            self._tables[session] = table
-            if len(self._tables) > TABLES_KEPT_MAX:
-                self._tables.popitem(last=False)
+            self._tables.put(session, table)
             return
         for body in table.snapshot():
             await self._append(session, body)

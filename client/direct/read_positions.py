@@ -13,6 +13,7 @@ import json
 import re
 from collections import OrderedDict
 from collections.abc import Container, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
 from functools import lru_cache, partial
 from itertools import filterfalse, zip_longest
 from typing import Any, Final, NamedTuple
@@ -94,16 +95,14 @@ def unread_among(senders: Sequence[str | None], member: str) -> int:
     return len(senders) - senders.count(member) - senders.count(None)
 
 
+@dataclass(eq=False, slots=True)
 class CountedRoom:
     """A session's available seqs, and the senders of its newest messages."""
 
-    __slots__ = ("first_seq", "head", "name", "senders")
-
-    def __init__(self, name: str, first_seq: int = 1, head: int = 0) -> None:
-        self.name = name
-        self.first_seq = first_seq
-        self.head = head
-        self.senders: list[str | None] = []  # Of the messages up to `head`.
+    name: str
+    first_seq: int = 1
+    head: int = 0
+    senders: list[str | None] = field(default_factory=list)  # Of the messages up to `head`.
 
     def trimmed(self, first_seq: int) -> None:
         self.first_seq = max(self.first_seq, first_seq)

@@ -102,10 +102,7 @@ class Writes:
         layout: Layout | None = None,
         run: list[Any] | None = None,
     ) -> Ack:
-        """Store one message, or raise as `Client.write` does. `layout` is as for `History`.
-
-        `run` is the message with its write id. Without it, a stored equal body counts as a success.
-        """
+        """Store a message, or raise as `Client.write` does. Without a `run` with a write id, an equal stored body succeeds."""
         sender_id = sender_id_of(sender, outbox_id)
         while True:
             log = (layout or await self._links.layout()).log_of(session)

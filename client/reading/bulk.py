@@ -105,10 +105,7 @@ class ReadPlanner:
         return pending
 
     def match(self, pending: list[SeqRange], pages: list[wire.HistoryPage]) -> tuple[list[wire.ReaderBatch], list[SeqRange]]:
-        """Return the usable pages of a response, and the windows to request again. Those must be read next.
-
-        Pass responses in request order. Raises `HistoryTrimmed` for trimmed messages unless `passes_over_gone` is set.
-        """
+        """Return the usable pages, and the windows that must be read next. Pass responses in order. Raises `HistoryTrimmed`."""
         taken: list[wire.ReaderBatch] = []
         rest = pending[len(pages) :]
         for k, ((session, after, last), page) in enumerate(zip(pending, pages, strict=False)):
@@ -280,10 +277,7 @@ class BulkReader:
     async def sessions(
         self, stores: PartitionStores, above: str = "", *, reserved: bool = False
     ) -> AsyncGenerator[SessionBounds]:
-        """Yield the non-empty sessions of a partition whose names sort after `above`, in name order.
-
-        Sessions that are created during the scan may be missing. `$trilogue/` sessions are included only with `reserved`.
-        """
+        """Yield the non-empty sessions after `above`, in order. New ones may be missing. `$trilogue/` ones need `reserved`."""
         start = just_after(above)
         while True:
             names, extents, following = await stores.get(wire.Names(wire.Among.WITH_MESSAGES, start))

@@ -21,6 +21,7 @@ from typing import Any, Final
 
 from trilogue.actors.config import Credentials
 from trilogue.actors.journal.media.redis_address import is_redis, parse_redis_url, redact_store_url
+from trilogue.actors.net.addresses import host_problem, shown_address
 from trilogue.actors.protocol.errors import DirectoryUnusable, InvalidSettings, SettingsDiffer, UsageError
 from trilogue.actors.protocol.ids import PARTITIONS_MAX
 from trilogue.actors.protocol.limits import COPIES_MAX, STORES_MAX
@@ -28,7 +29,6 @@ from trilogue.actors.protocol.plain_numbers import plain_number
 from trilogue.actors.protocol.retention_policy import RetentionRule, rules_of
 from trilogue.actors.runtime import system_calls
 from trilogue.actors.text_files import read_text
-from trilogue.client.addresses import host_problem, shown_address
 from trilogue.client.paths import absolute_data_path
 from trilogue.cluster import files, terminal
 from trilogue.cluster.config import quantities

@@ -16,10 +16,10 @@ from trilogue.actors.protocol.ids import plain_text
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.protocol.plain_numbers import plain_number
 from trilogue.actors.runtime.green_threads import require_real_threads
-from trilogue.actors.runtime.platforms import check_platform
+from trilogue.actors.runtime.system_calls import check_platform
 from trilogue.client import ownership
 from trilogue.client.connection import discovery
-from trilogue.client.connection.programs import ray_job
+from trilogue.client.connection.projects import ray_job
 from trilogue.cluster import files
 from trilogue.cluster.config.addresses import is_same_address
 from trilogue.cluster.config.keep_rules import Keep

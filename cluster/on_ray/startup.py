@@ -32,7 +32,7 @@ from trilogue.actors.protocol.errors import (
 )
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.runtime.locks import DirectoryLock
-from trilogue.actors.runtime.platforms import check_platform
+from trilogue.actors.runtime.system_calls import check_platform
 from trilogue.actors.status import StoreStatus
 from trilogue.cluster import files, machines, restoring, starting
 from trilogue.cluster.autoscaling import marked, marked_for_start, scaling_of, warn_of_autoscaler

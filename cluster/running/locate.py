@@ -15,13 +15,13 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from trilogue import wire
+from trilogue.actors.net.addresses import split_addresses
 from trilogue.actors.net.connection import NO_HANDSHAKE, Connection, Refused
 from trilogue.actors.net.dialling import connect
 from trilogue.actors.net.tokens import Trust, read_token
 from trilogue.actors.protocol.errors import DataError, NotAuthorized, TrilogueError, Unavailable
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.client import Client
-from trilogue.client.addresses import split_addresses
 from trilogue.client.connection import discovery, projects
 from trilogue.client.connection.discovery import DiscoveredSystem, ask_supervisors
 from trilogue.client.paths import absolute_data_path

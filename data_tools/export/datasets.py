@@ -25,8 +25,8 @@ from trilogue.client.client import parts_of
 from trilogue.client.connection.discovery import DiscoveredSystem, find
 from trilogue.client.reading.bulk import SessionBounds
 from trilogue.client.reading.cursors import NOW, START, Cursor, SavedPosition, cursor_text, parse_cursor
+from trilogue.client.reading.listing import SelectedSessions, check_texts, matches_in, select
 from trilogue.client.reading.pattern_source import LogSpan
-from trilogue.client.reading.selection import SelectedSessions, check_texts, matches_in, select
 from trilogue.cluster.config.placement import machine_name, machine_of
 from trilogue.cluster.terminal import run
 from trilogue.data_tools.export.manifest import ranges_table, rows_of

@@ -32,8 +32,8 @@ from trilogue.client.connection.routes import Divided
 from trilogue.client.pages.columns import PLAIN_SCHEMA
 from trilogue.client.pages.message_page import MessagePage
 from trilogue.client.reading.bulk import SeqRange
+from trilogue.client.reading.listing import SelectedSessions
 from trilogue.client.reading.pattern_source import LogSpan, PatternSource
-from trilogue.client.reading.selection import SelectedSessions
 from trilogue.data_tools.export.manifest import rows_of
 from trilogue.wire import PageEntry, ReaderBatch, RemovedMessages, concatenated
 

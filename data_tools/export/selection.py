@@ -1,6 +1,6 @@
 """Chooses the sessions and seq ranges that an export adds.
 
-The texts of `--session` select sessions as everywhere (``reading.selection``). Sessions that only the export still has count as
+The texts of `--session` select sessions as everywhere (``reading.listing``). Sessions that only the export still has count as
 matches, so that a run can apply their deletion. A partition's seq ranges are listed before any is read, so that the progress is
 known.
 
@@ -23,8 +23,7 @@ from trilogue.actors.protocol.layout import Layout
 from trilogue.actors.protocol.name_filter import NameFilter
 from trilogue.client.parts import ClientParts
 from trilogue.client.reading.bulk import BulkReader, PartitionStores, SessionBounds
-from trilogue.client.reading.listing import sessions_in
-from trilogue.client.reading.selection import select
+from trilogue.client.reading.listing import select, sessions_in
 from trilogue.data_tools.export.manifest import RANGES, Exported, ExportManifest, ExportScope, ranges_table, rows_of
 
 CHANGED_SESSIONS_MAX: Final = 20_000

@@ -191,7 +191,7 @@ class StateRecordReader:
         return [body for body in _bodies(runs) if max(archived_results(body), default=end) < end]
 
     async def _failures(self, session: str) -> tuple[dict[str, list[bytes]], dict[str, dict[int, bytes]]]:
-        """Return the notes and the work, without the chains that are forgotten (``commit_io.erased_failures``)."""
+        """Return the notes and the work, without the chains that are forgotten (``commit_io.kept_failures``)."""
         names, notes, work = self._names, {}, {}
         for shelf in Shelf:
             if not (found := {body: unpack_note(body) for body in _bodies(await self._all(notes_of(names, session, shelf)))}):

@@ -2,7 +2,7 @@
 
 - Notes, work and lists *expire* by the log time of their messages. So does work whose commit was never written.
 - The worker with share 0 of a partition reviews it regularly, applies ``failure_eviction``, and erases the calls whose messages
-  were removed over HTTP or with a restricted token (``commit_io.erased_failures``). Without failures, that costs five requests.
+  were removed over HTTP or with a restricted token (``commit_io.kept_failures``). Without failures, that costs five requests.
   It checks the size limit more often, because an operator may set one on a full disk.
 - Nothing of an actor expires while a resumed call waits for its turn there, unless only a digest of its name is known.
 - If an unattended failure expires whose call has begun work, or was only started, that is logged and recorded
@@ -19,8 +19,7 @@ from trilogue.actors.protocol.errors import TrilogueError
 from trilogue.actors.protocol.format.handler_sessions import class_of, described_by
 from trilogue.actors.protocol.ids import RESERVED
 from trilogue.actors.runtime.event_log import HANDLER_LOGS
-from trilogue.client.commit_io.erased_failures import erase_withdrawn
-from trilogue.client.commit_io.kept_failures import read_published, record_drop
+from trilogue.client.commit_io.kept_failures import erase_withdrawn, read_published, record_drop
 from trilogue.client.commit_io.partition_io import PartitionAccess
 from trilogue.client.reading.bulk import SeqRange
 from trilogue.commits.commit import GroupSessionNames

@@ -27,8 +27,7 @@ from trilogue.actors.runtime.clocks import EPOCH, MICROSECOND, time_of
 from trilogue.actors.runtime.tasks import for_each
 from trilogue.client.client import Client, parts_of
 from trilogue.client.commit_io import chunk_io, kept_failures
-from trilogue.client.commit_io.erased_failures import deletions_of, is_withdrawn
-from trilogue.client.commit_io.kept_failures import log_time_us
+from trilogue.client.commit_io.kept_failures import deletions_of, is_withdrawn, log_time_us
 from trilogue.client.commit_io.partition_io import Partition, PartitionAccess, partitions_of_handler, with_all_partitions
 from trilogue.client.parts import ClientParts
 from trilogue.client.reading.bulk import SeqRange, SessionBounds

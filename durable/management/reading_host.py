@@ -36,8 +36,7 @@ from trilogue.actors.protocol.provenance import original_times_us
 from trilogue.actors.runtime.clocks import wall_us
 from trilogue.client.calls import tracer
 from trilogue.client.calls.caller import Caller
-from trilogue.client.calls.early_results import Listening
-from trilogue.client.calls.stalls import StallWatchers
+from trilogue.client.calls.waiting import Listening, StallWatchers
 from trilogue.client.commit_io.chunk_io import journal_of
 from trilogue.client.commit_io.forgetting import running_session
 from trilogue.client.commit_io.partition_io import PartitionAccess, with_partition_for

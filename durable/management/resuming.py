@@ -25,8 +25,7 @@ from trilogue.actors.protocol.errors import NoResult, UsageError, counted
 from trilogue.actors.protocol.format.handler_sessions import class_of, values_of
 from trilogue.actors.runtime import clocks, tasks
 from trilogue.client.client import Client, parts_of
-from trilogue.client.commit_io.erased_failures import LocatedFailures, erase_chains
-from trilogue.client.commit_io.kept_failures import entries_in, failures_of, read_failures
+from trilogue.client.commit_io.kept_failures import LocatedFailures, entries_in, erase_chains, failures_of, read_failures
 from trilogue.client.commit_io.partition_io import Partition, PartitionAccess, with_all_partitions, with_partition_for
 from trilogue.client.commit_io.resuming import parked_commit, resume_calls
 from trilogue.client.commit_io.value_review import review_for

@@ -12,7 +12,7 @@ from typing import Any, Final, cast
 from weakref import WeakSet
 
 from trilogue.actors.protocol.errors import UsageError
-from trilogue.client.handler_writes import running_handler
+from trilogue.client.ownership import running_handler
 from trilogue.durable.replay import asyncio_internals
 from trilogue.durable.replay.asyncio_internals import TIMER_MODULES, arguments_of, intercept_task_factory, ranked_task
 from trilogue.durable.replay.branches import SLEEPS_IN_A_ROW_MAX, Branch, Branches, BranchTimer, current_task

@@ -8,8 +8,15 @@ from trilogue.actors.protocol.errors import TerminalError
 from trilogue.actors.protocol.ids import is_handler_id, sender_of
 from trilogue.actors.runtime.clocks import wall_us
 from trilogue.client.commit_io import kept_failures, resuming
-from trilogue.client.commit_io.erased_failures import check_published, check_written, is_withdrawn, removals_of
-from trilogue.client.commit_io.kept_failures import NotesCache, keep_work, publish
+from trilogue.client.commit_io.kept_failures import (
+    NotesCache,
+    check_published,
+    check_written,
+    is_withdrawn,
+    keep_work,
+    publish,
+    removals_of,
+)
 from trilogue.client.commit_io.partition_io import PartitionAccess, retry_forever, with_partition_for
 from trilogue.client.direct.value_store import ValueNote, ValueUse
 from trilogue.client.parts import ClientParts

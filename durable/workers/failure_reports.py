@@ -27,7 +27,7 @@ from weakref import WeakKeyDictionary
 
 from trilogue.actors.protocol.format.handler_sessions import Stall
 from trilogue.actors.runtime.event_log import HANDLER_LOGS, LogRepeats
-from trilogue.client.calls.stalls import StallWatchers
+from trilogue.client.calls.waiting import StallWatchers
 from trilogue.commits.commit import pack
 from trilogue.commits.long_calls import REPORTS_APART_S, FailingStep, FailingSteps
 from trilogue.durable.handlers.tracebacks import traceback_of_step

@@ -42,7 +42,7 @@ from trilogue.actors.protocol.sequencing.conditional_writes import RunOutcome
 from trilogue.actors.runtime.clocks import wall_us
 from trilogue.actors.runtime.event_log import HANDLER_LOGS
 from trilogue.actors.runtime.tasks import Tasks, Timer
-from trilogue.client.calls.early_results import Listening
+from trilogue.client.calls.waiting import Listening
 from trilogue.client.client import Client, parts_of
 from trilogue.client.commit_io.cancelling import STOP_NOTICE
 from trilogue.client.commit_io.forgetting import running_session

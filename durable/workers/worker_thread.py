@@ -33,7 +33,7 @@ from trilogue.actors.runtime.event_log import HANDLER_LOGS
 from trilogue.actors.runtime.green_threads import require_real_threads
 from trilogue.actors.runtime.loop_thread import end_other_tasks
 from trilogue.client.client import Client, is_restored, parts_of, successor_of
-from trilogue.client.connection.restores import RESTORED
+from trilogue.client.connection.routes import RESTORED
 from trilogue.client.ownership import new_loop
 from trilogue.durable.handlers.group import Group
 from trilogue.durable.replay.step_runs import StepWrapper

@@ -13,7 +13,7 @@ from trilogue.actors.protocol.errors import Unavailable
 from trilogue.actors.protocol.ids import HIDDEN
 from trilogue.actors.protocol.sequencing.mutations import APPEND, Mutation
 from trilogue.client.connection.links import Links
-from trilogue.client.connection.signals import send_signal
+from trilogue.client.connection.queries import send_signal
 from trilogue.gateway.auth.authentication import AdmittedRequest
 from trilogue.gateway.responses import ONE_LINE, RETRY_SOON, HttpResponse, problem, query_of, value_of
 from trilogue.gateway.sessions.checks import Checker, Draft

@@ -22,7 +22,6 @@ INSTRUMENTED = {
     "hello": (
         "actors.net.byte_stream",
         "actors.net.connection",
-        "actors.net.frame_reader",
         "actors.net.framing",
         "actors.net.handshake",
         "actors.net.tls",

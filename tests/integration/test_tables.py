@@ -12,7 +12,7 @@ from trilogue.actors.protocol.ids import partition_of
 from trilogue.actors.protocol.limits import tuned
 from trilogue.client import Client, HistoryTrimmed, SyncClient, UsageError
 from trilogue.client.client import parts_of
-from trilogue.client.reading.selection import SelectedSessions
+from trilogue.client.reading.listing import SelectedSessions
 from trilogue.cluster import read_sessions
 from trilogue.cluster.running.locate import LocatedSystem
 from trilogue.data_tools.export.comparison import compare

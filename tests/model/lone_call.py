@@ -11,7 +11,7 @@ import msgpack
 
 from trilogue.actors.protocol.format.marks import NO_SETBACKS
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
-from trilogue.client.calls.stalls import StallWatchers
+from trilogue.client.calls.waiting import StallWatchers
 from trilogue.commits.calls.call_messages import CALL, pack_call
 from trilogue.commits.calls.outcomes import VALUE
 from trilogue.commits.commit import HandlerCommit

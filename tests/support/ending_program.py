@@ -17,7 +17,7 @@ import time
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 
-from trilogue.client import Client, ConflictingKey, PostsFailed, SyncClient, tracing
+from trilogue.client import Client, ConflictingKey, PostsFailed, SyncClient, enable_tracing
 
 TAKEN_KEY = "taken"
 """Each session already has a message with this key, so the system refuses another."""
@@ -91,7 +91,7 @@ async def post_async(plan: Plan, client: Client) -> None:
 
 def never_closed(plan: Plan) -> None:
     if plan.is_traced:
-        tracing.enable_tracing()
+        enable_tracing()
     post(plan, SyncClient("ann", **plan.client).open())
 
 
@@ -195,5 +195,5 @@ ENDINGS: dict[str, Any] = {
 if __name__ == "__main__":
     given = Plan(*json.loads(sys.argv[1]))
     if given.is_traced:
-        tracing.enable_tracing()
+        enable_tracing()
     ENDINGS[given.ending](given)

@@ -27,9 +27,8 @@ from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.protocol.replication.disk_space import lacks_inodes
 from trilogue.actors.runtime import system_calls
 from trilogue.actors.runtime.locks import filesystem_of
-from trilogue.actors.runtime.platforms import check_platform
 from trilogue.actors.runtime.private_files import private
-from trilogue.actors.runtime.system_calls import sync_path
+from trilogue.actors.runtime.system_calls import check_platform, sync_path
 from trilogue.actors.status import MediumStatus
 
 IDENTITY: Final = "store.json"
@@ -384,7 +383,6 @@ def _unreadable(error: OSError, path: Path, offset: int) -> Exception:
 
 
 def _write_all(fd: int, buffers: Sequence[Buffer], left: int, offset: int) -> None:
-    """Write all buffers (`left` bytes) at `offset` with `pwritev`, continuing after short writes. Raises `OSError`."""
     while left:
         done = system_calls.write_at(fd, buffers if len(buffers) <= IOVECS_MAX else buffers[:IOVECS_MAX], offset)
         if done == 0:

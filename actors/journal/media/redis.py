@@ -225,11 +225,7 @@ class RedisMedium:
         return stored
 
     def lock(self, known: Identity | None) -> None:
-        """Become the log's owner.
-
-        Raises `ServerUnusable` if another process is opening the log at the same time, if the server has no room for a new
-        store, or if it cannot make a write durable.
-        """
+        """Become the log's owner. Raises `ServerUnusable` if another process competes, or no write fits or is durable."""
         owner, changes = (word.decode() if word else "" for word in self._reads.ask("HMGET", self._key, "owner", "changes"))
         if known is not None and known.incarnation:
             self._compare(known, owner, int(changes or 0))
@@ -268,7 +264,6 @@ class RedisMedium:
         self._write_witness(witness)
 
     def write_identity(self, identity: Identity) -> None:
-        """Replace the store's identity on the Redis server, and then in the local `witness.json`."""
         self._change(IDENTIFY, "", encode_identity(identity))
         self._store = identity.store
         self._identity = identity
@@ -473,7 +468,6 @@ class RedisMedium:
             self._changes_seen = self._changes
 
     def status(self) -> MediumStatus:
-        """Return the server's state as of the last check."""
         promise = self._reads.server.promise
         return {
             "url": self._address.url,

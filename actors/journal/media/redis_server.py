@@ -238,10 +238,7 @@ class CheckedRedisServer:
         known: Iterable[RedisClusterNode] = (),
         opening: bool = False,
     ) -> CheckedRedisServer:
-        """Connect to the node that holds `key`, and check it with `inspect_redis_server`. Raises `ServerUnusable`.
-
-        `known` lists previously seen cluster nodes, which are tried if the key cannot be reached through `place`.
-        """
+        """Connect to the node with `key`, through `place` or else the `known` nodes, and check it. Raises `ServerUnusable`."""
         known = tuple(known)
         addresses = dict.fromkeys([(place.host, place.port), *((node.host, node.port) for node in known)])
         problem: ServerUnusable | None = None

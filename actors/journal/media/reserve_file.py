@@ -65,13 +65,11 @@ class ReserveFile:
             return DiskUsage(disk.total, disk.free - missing_bytes, stores, inodes)
 
     def make_room(self) -> None:
-        """Ensure that a small write to another file succeeds now, if the reserve allows."""
         with self._lock, contextlib.suppress(OSError):
             self._shrink(SMALL_WRITE_BYTES - shutil.disk_usage(self._directory).free)
             self.release_inodes()
 
     def release_inodes(self) -> None:
-        """Ensure that a few files can be created now, if the reserve allows."""
         with self._lock, contextlib.suppress(OSError):
             if (free := free_inodes(self._directory)) is not None and free < SLACK_INODES:
                 self._holds_inodes = False

@@ -86,10 +86,7 @@ class Contests:
     def answered(
         self, source: Hashable, group: str, name: str, answers: list[tuple[int, Begun]], now_ms: int
     ) -> list[Question]:
-        """Take a worker's answers, each after its ticket.
-
-        A source that is no worker's answers for the blocked workers with this name, and gets the questions that they still owe.
-        """
+        """Take answers by ticket. A source that is no worker's answers for the blocked ones, and gets their open questions."""
         for ticket, begun in answers:
             if ticket in self.open and begun not in self.open[ticket].begun:
                 self.open[ticket].begun.append(begun)

@@ -19,6 +19,7 @@ gives each session's last seq, and the messages of most that lack only a few. An
 from bisect import bisect_right
 from collections import OrderedDict, deque
 from collections.abc import Collection, Hashable, Iterable, Iterator, Sequence
+from dataclasses import dataclass, field
 from itertools import accumulate, chain, islice, repeat
 from operator import add
 from typing import NamedTuple
@@ -182,34 +183,21 @@ class _SubscriptionPosition:
         self.reserved_messages = self.reserved_bytes = 0  # the credit reserved for the page being read
 
 
+@dataclass(eq=False, slots=True)
 class _Subscription:
-    __slots__ = (
-        "batch",
-        "batch_sessions_max",
-        "behind",
-        "bytes_each",
-        "messages",
-        "number",
-        "pages",
-        "positions",
-        "short_pages",
-        "size_bytes",
-        "source",
-        "unread",
-    )
-
-    def __init__(self, source: Source, number: int) -> None:
-        self.source = source
-        self.number = number
-        self.messages = self.size_bytes = 0  # the remaining credit
-        self.pages = self.short_pages = 0  # the numbers of page reads in flight
-        self.bytes_each = 8 * MESSAGE_COST_BYTES  # the credit that a message has recently cost
-        self.positions: dict[str, _SubscriptionPosition] = {}
-        # The sessions that need a page, in FIFO order. A plain dict would search past all removed entries for its first.
-        self.behind = OrderedDict[str, _SubscriptionPosition]()
-        self.unread: deque[_SubscriptionPosition] | None = None  # The batch in flight has the first of them.
-        self.batch: ReadSessions | None = None
-        self.batch_sessions_max = 1 << 32
+    source: Source
+    number: int
+    messages: int = 0  # with `size_bytes`, the remaining credit
+    size_bytes: int = 0
+    pages: int = 0  # with `short_pages`, the page reads in flight
+    short_pages: int = 0
+    bytes_each: int = 8 * MESSAGE_COST_BYTES  # the credit that a message has recently cost
+    positions: dict[str, _SubscriptionPosition] = field(default_factory=dict)
+    # The sessions that need a page, in FIFO order. A plain dict would search past all removed entries for its first.
+    behind: OrderedDict[str, _SubscriptionPosition] = field(default_factory=OrderedDict)
+    unread: deque[_SubscriptionPosition] | None = None  # The batch in flight has the first of them.
+    batch: ReadSessions | None = None
+    batch_sessions_max: int = 1 << 32
 
 
 class PartitionSubscriptions:
@@ -312,7 +300,6 @@ class PartitionSubscriptions:
         self.empty = not self._all
 
     def refused(self, source: Source, number: int) -> None:
-        """Handle a refused SUBSCRIBE request: remove the subscription if it follows no sessions."""
         subscription = self._all.get(source, {}).get(number)
         if subscription is not None and not subscription.positions:
             self.forget(source, number)

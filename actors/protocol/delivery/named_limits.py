@@ -177,7 +177,6 @@ class LimitTable:
         return {target: wire.UsesGranted(settings.name, some, spent_by) for target, some in tickets.items()}
 
     def lost(self, source: Hashable, now_ms: int) -> None:
-        """Withdraw the uses of a closed connection, and forget the disconnected workers that no longer count."""
         for name, limit in [*self._limits.items()]:
             spent_by = self._spent_by(limit, now_ms)
             for worker, user in [*limit.users.items()]:
@@ -210,7 +209,6 @@ class LimitTable:
         return found
 
     def waited(self, sessions: Sequence[str], now_ms: int) -> dict[str, LimitWait]:
-        """Return the current or the last wait of each of these sessions, if that is known."""
         found = {one: LimitWait("", now_ms - self._served_ms[one]) for one in sessions if one in self._served_ms}
         for name, limit in self._limits.items():
             waiting = limit.queue.among(sessions) + limit.renewals.among(sessions)

@@ -93,7 +93,6 @@ class ResultWaiters:
             raise ProtocolError("a LISTEN message has too long a name, or too many classes")
 
     def acked(self, source: Hashable, acks: Iterable[Sequence[Any]]) -> list[ResultLookup]:
-        """Make a source wait for the results of its newly acked calls. Return lookups for calls stored earlier."""
         groups = self.listeners[source]
         lookups: list[ResultLookup] = []
         for session, _, _, count, first_seq, duplicate in acks:
@@ -164,7 +163,6 @@ class ResultWaiters:
             self.stalls += (StallNotice(source, actor.session, seq, stall) for source in actor.waiters.get(seq, ()))
 
     def found_stall(self, lookup: ResultLookup, seq: int, stall: Stall | None) -> None:
-        """Tell the waiters if a lookup has found in the newest commit that their call has got or lost a stall."""
         actor = self.actors.get(_commits_of(lookup.group, lookup.session))
         if stall is not None and actor is not None and lookup.source in actor.waiters.get(seq, ()):
             actor.stall = actor.stall or (seq, stall)

@@ -48,11 +48,7 @@ def unpack_shares(packed: bytes) -> int:
 
 
 def divide(workers: Sequence[str], partition: int, partitions: int = 1, stalled: Collection[int] = ()) -> list[int]:
-    """Return the shares of each worker in one of `partitions` partitions.
-
-    The workers with the indices `stalled`, which must not be all, get none. They still count for the placement, because other
-    partitions may not have noticed the stall. So only their own shares move.
-    """
+    """Return each worker's shares. The `stalled`, never all, get none, but keep their place: other partitions may not know."""
     if len(workers) == 1:
         return [ALL_SHARES]
     seen = Counter[str]()

@@ -221,10 +221,7 @@ def lost_frame(above: Header, crc: int, prev_crc: int, records: list[list[Any]])
 
 
 def with_forged_header(like: Header, crc: int, records: list[list[Any]]) -> bytes:
-    """Build a compacted frame whose inner header has the fields of `like`, and the header CRC `crc`.
-
-    That is possible because CRC-32 is linear: a suitable value in the last field (the payload's CRC) gives the header any CRC.
-    """
+    """Build a compacted frame with the inner header `like`, whose last field is chosen so that its CRC-32 is `crc`."""
     header, _ = frames.encode_frame(
         log_id=like.log_id,
         partition=like.partition,

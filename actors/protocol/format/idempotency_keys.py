@@ -44,11 +44,7 @@ The time of the last range may be 0, which stands for that of the commit. The ne
 
 
 class KnownKey(NamedTuple):
-    """The message that first used an idempotency key.
-
-    `record` is that message's position among the records that this writer has logged. The key stays cached until that many
-    records are committed. `record` is 0 if the key was loaded from a store.
-    """
+    """A key's first message. It stays cached until this writer has committed `record` records, or 0 if it was loaded."""
 
     seq: int  # 0 if no message has used the key, or if it has `expired`
     stored_at_us: int

@@ -275,7 +275,6 @@ class Proposal:
         return [SendAcceptEffect(self._new_request(), self._voter_set, self._key, self._ballot, new)]
 
     def _conclude(self) -> list[Effect]:
-        """Finish, or continue under the next voter set, now that `_value` is decided."""
         if self._then is None:
             return self._follow()
         self._phase = _ProposalPhase.OVER

@@ -43,6 +43,7 @@ A replica may also block commits, as one on a machine without power does. (``slo
 """
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass
 from typing import Final, NamedTuple
 
 from trilogue.actors.protocol.limits import Limits
@@ -62,21 +63,17 @@ class ReplicationOptions(NamedTuple):
     zones: Mapping[str, str] | None = None  # by store name, where known
 
 
+@dataclass(eq=False, slots=True)
 class EnsembleChange:
     """An ensemble change in progress: new stores join and catch up, then a compare-and-set records them as replicas."""
 
-    __slots__ = ("began_ms", "first", "fresh", "members", "number", "prev_crc", "record")
-
-    def __init__(
-        self, number: int, members: tuple[Replica, ...], fresh: frozenset[str], first: int, prev_crc: int, began_ms: int
-    ) -> None:
-        self.number = number  # numbers the JOIN requests of an epoch; a store refuses a number below its latest
-        self.members = members
-        self.fresh = fresh  # keys of the stores that must join
-        self.first = first  # the first frame that the new stores receive
-        self.prev_crc = prev_crc  # the CRC of that frame's predecessor
-        self.began_ms = began_ms
-        self.record: PartitionRecord | None = None  # the new record, set when the compare-and-set is sent
+    number: int  # numbers the JOIN requests of an epoch; a store refuses a number below its latest
+    members: tuple[Replica, ...]
+    fresh: frozenset[str]  # keys of the stores that must join
+    first: int  # the first frame that the new stores receive
+    prev_crc: int  # the CRC of that frame's predecessor
+    began_ms: int
+    record: PartitionRecord | None = None  # the new record, set when the compare-and-set is sent
 
 
 def choose_replicas(

@@ -324,7 +324,6 @@ class LogWriter:
             self._filling = ""
 
     def _on_fenced(self, store: str, answer: FenceResponse) -> list[writer_events.Effect]:
-        """Handle a replica's response to the fence by sending it the frames that it lacks."""
         if store not in self._votes or store not in self._up:
             return []
         held = {entry.frame_index: entry.crc for entry in answer.tail}
@@ -366,7 +365,6 @@ class LogWriter:
     # ------------------------------------------------------------------ changes of the ensemble
 
     def _consider(self) -> list[writer_events.Effect]:
-        """Start the next ensemble change if one is needed. Only one change runs at a time."""
         if self._change is not None or self._merge is not None:
             return []
         wanted = self._next_replicas()
@@ -427,7 +425,6 @@ class LogWriter:
         return self._consider()
 
     def _on_release(self, name: str) -> list[writer_events.Effect]:
-        """Have a former replica delete its frames, if that is safe now (*releases*)."""
         store = next((one for one in self._up.values() if one.name == name), None)
         if store is None or not self._can_do_without(store):
             return []

@@ -11,6 +11,7 @@ partition without a record in the register is new, and is created as follows:
 """
 
 from collections.abc import Iterable
+from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from trilogue.actors.protocol.invariants import require
@@ -77,9 +78,7 @@ class PartitionWriter:
         self._taking = Takeover(
             log_id=log_id, partition=partition, writer=writer, address=address, options=options, limits=limits
         )
-        self._founding = PartitionCreation(
-            log_id=log_id, partition=partition, writer=writer, address=address, stores=stores, options=options, limits=limits
-        )
+        self._founding = PartitionCreation(log_id, partition, writer, address, stores, options, limits)
         self._stage: Takeover | PartitionCreation | LogWriter = self._taking
         self._up: dict[str, StoreUpEvent] = {}
         self._lost: set[str] = set()  # stores lost during the takeover; the `LogWriter` replaces them immediately
@@ -167,29 +166,19 @@ class PartitionWriter:
         return effects
 
 
+@dataclass(eq=False)
 class PartitionCreation:
-    def __init__(
-        self,
-        *,
-        log_id: int,
-        partition: int,
-        writer: str,
-        address: str,
-        stores: tuple[str, ...],
-        options: ReplicationOptions,
-        limits: Limits,
-    ) -> None:
-        self.epoch = 0
-        self._log_id = log_id
-        self._partition = partition
-        self._writer = writer
-        self._address = address
-        self._stores = stores
-        self._options = options
-        self._limits = limits
-        self._up: dict[str, Replica] = {}  # by store name
-        self._views: dict[str, StoreView] = {}  # by store key
-        self._record: PartitionRecord | None = None  # set when the partition record is sent to the register
+    _log_id: int
+    _partition: int
+    _writer: str
+    _address: str
+    _stores: tuple[str, ...]
+    _options: ReplicationOptions
+    _limits: Limits
+    epoch: int = 0
+    _up: dict[str, Replica] = field(default_factory=dict)  # by store name
+    _views: dict[str, StoreView] = field(default_factory=dict)  # by store key
+    _record: PartitionRecord | None = None  # set when the partition record is sent to the register
 
     @property
     def phase(self) -> str:

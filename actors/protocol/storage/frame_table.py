@@ -83,10 +83,7 @@ class TwoEndedArray[Item]:
 
 
 class FrameTable:
-    """Two columns with a row for each frame or span. A frame's *place* counts frames from the front, and `row_of` rows.
-
-    A row for one frame may be appended to the columns directly.
-    """
+    """Two columns with a row for each frame or span. A *place* counts frames. A frame's row may be appended directly."""
 
     __slots__ = ("_ends", "_first_place", "_first_row", "_rows", "_saved", "left", "right")
 

@@ -31,6 +31,7 @@ The running store and the journal scan share this code, so a replay reproduces t
 from array import array
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass, field
 from itertools import groupby
 from typing import NamedTuple
 
@@ -114,33 +115,19 @@ class FrameChain:
         self.prev_crc = piece.prev_crc
 
 
+@dataclass(eq=False, slots=True, kw_only=True)
 class PartitionState:
-    __slots__ = (
-        "bad",
-        "certain",
-        "chain",
-        "committed_upto",
-        "fence",
-        "joins",
-        "last_crc",
-        "last_epoch",
-        "last_index",
-        "older",
-        "own_from",
-    )
-
-    def __init__(self, *, certain: bool) -> None:
-        self.fence = UNFENCED
-        self.joins = 0  # the number of the latest JOIN request under the current fence
-        self.chain = FrameChain(1, 0)
-        self.last_index = 0  # the chain's last frame, or `base - 1` if the chain is empty
-        self.last_crc = 0  # the `prev_crc` that the next frame must carry
-        self.last_epoch = 0  # the epoch of the chain's last frame, or 0 if the chain is empty
-        self.older: list[FrameChain] = []  # frames below `base`, as ordered chains separated by gaps
-        self.bad: set[int] = set()  # indexes of the chain's corrupted frames
-        self.committed_upto = 0
-        self.own_from = NOTHING_YET  # the first index written under the current fence
-        self.certain = certain
+    certain: bool
+    fence: Fence = UNFENCED
+    joins: int = 0  # the number of the latest JOIN request under the current fence
+    chain: FrameChain = field(default_factory=lambda: FrameChain(1, 0))
+    last_index: int = 0  # the chain's last frame, or `base - 1` if the chain is empty
+    last_crc: int = 0  # the `prev_crc` that the next frame must carry
+    last_epoch: int = 0  # the epoch of the chain's last frame, or 0 if the chain is empty
+    older: list[FrameChain] = field(default_factory=list)  # frames below `base`, as ordered chains separated by gaps
+    bad: set[int] = field(default_factory=set)  # indexes of the chain's corrupted frames
+    committed_upto: int = 0
+    own_from: int = NOTHING_YET  # the first index written under the current fence
 
     # ------------------------------------------------------------------ queries
 
@@ -230,7 +217,6 @@ class PartitionState:
         self.fence = fence
 
     def doubt(self) -> None:
-        """Record that the store has lost data and no longer knows which frames it held (*uncertainty*)."""
         self.certain = False
 
     # ------------------------------------------------------------------ the chain
@@ -318,7 +304,6 @@ class PartitionState:
         return self.problem(_FIRST._replace(index=first, prev_crc=prev_crc, epoch=epochs[0], header_crc=crcs[0]))
 
     def take_run(self, first: int, prev_crc: int, committed_upto: int, epochs: array[int], crcs: array[int]) -> None:
-        """Add several consecutive frames at once. `committed_upto` is the highest `committed_upto` in their headers."""
         problem = self.run_problem(first, prev_crc, epochs, crcs)
         require(not problem, problem)
         chain = self.chain
@@ -354,7 +339,6 @@ class PartitionState:
         return self._begin_at(first, prev_crc, _merge_intervals([(1, self.committed_upto), *intervals], first - 1))
 
     def pass_over(self, first: int, prev_crc: int) -> list[Interval]:
-        """Skip lost frames and continue at `first`. Keep all frames below `first` and return their intervals."""
         return self._begin_at(first, prev_crc, [(1, first - 1)])
 
     def _begin_at(self, first: int, prev_crc: int, allowed: list[Interval]) -> list[Interval]:
@@ -422,11 +406,7 @@ class PartitionState:
         return link
 
     def fill(self, header: Header) -> bool:
-        """Accept a backfilled frame, and return True. If the frame is not acceptable, change nothing and return False.
-
-        A frame is acceptable if it is another copy of a stored frame, or if its index is below the chain's base. In the second
-        case, it replaces any frame at that index.
-        """
+        """Accept a backfilled frame if it copies a stored one, or lies below the base, where it replaces any other."""
         index = header.index
         if header.is_span:
             return self._fill_span(header)
@@ -494,7 +474,6 @@ class PartitionState:
         self._connect(at)
 
     def _remove_older(self, first: int, last: int) -> None:
-        """Remove the older frames from `first` to `last`, and any span that has one of them."""
         older = self.older
         at = self._piece_from(last)
         while at >= 0 and (piece := older[at]).last >= first:

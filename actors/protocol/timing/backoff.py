@@ -51,7 +51,6 @@ class ReconnectPacer:
         return self._began_at + reconnect_after_s(self._unanswered, self._jitter) - now
 
     def began(self, now: float, jitter: float) -> None:
-        """Record the start of an attempt. `jitter` applies to the delay that follows it."""
         self._began_at = now
         self._jitter = jitter
         self._unanswered += 1

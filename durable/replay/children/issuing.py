@@ -18,8 +18,7 @@ from typing import Any, Final, NamedTuple, Protocol, cast
 from trilogue.actors.protocol.errors import MessageTooLarge, UsageError
 from trilogue.actors.protocol.format.headers import Content, HeadedBody, body_in
 from trilogue.client.calls.caller import Caller
-from trilogue.client.calls.early_results import Listening
-from trilogue.client.calls.stalls import StallWatchers
+from trilogue.client.calls.waiting import Listening, StallWatchers
 from trilogue.commits.calls.call_messages import CALL, OutgoingCall, cause_of, pack_call, unpack_call
 from trilogue.commits.calls.continuations import continuing
 from trilogue.commits.calls.large_values import LARGE_ARGUMENTS, ValueRef
@@ -49,7 +48,7 @@ class CalledActors(Protocol):
         """Those who are told of the stalls of awaited calls."""
 
     def listen_for(self, call: OutgoingCall) -> Listening | None:
-        """Ask for the result of a call that is about to leave (``early_results``)."""
+        """Ask for the result of a call that is about to leave (``calls.waiting``)."""
 
     async def stop(self, call: OutgoingCall, seq: int) -> StopOutcome:
         """Cancel a stored call, or store a stop for it if it has begun."""

@@ -31,8 +31,7 @@ from trilogue.actors.protocol.layout import Layout
 from trilogue.actors.runtime.clocks import wall_us
 from trilogue.actors.runtime.tasks import Tasks
 from trilogue.client.calls.caller import Caller
-from trilogue.client.calls.early_results import Listening
-from trilogue.client.calls.stalls import StallWatchers
+from trilogue.client.calls.waiting import Listening, StallWatchers
 from trilogue.client.commit_io.amending import CommitConflict
 from trilogue.client.commit_io.cancelling import Verdict, call_off, cancel_calls
 from trilogue.client.commit_io.kept_failures import PresentRun, find_present_run, present_run
@@ -179,7 +178,7 @@ class CallOutcomes:
         self._requests = asyncio.Semaphore(parts.links.limits.outcome_actors_at_once_max)
 
     async def outcome_of(self, call: OutgoingCall, seq: int, listening: Listening | None, warn: Warn) -> bytes:
-        """Wait for the outcome of the stored call `seq`. `listening` is as in ``early_results``. Raises `NoResult`."""
+        """Wait for the outcome of the stored call `seq`. `listening` is as in ``calls.waiting``. Raises `NoResult`."""
         early = None if listening is None else self._parts.caller.early_outcome(call.session, seq, listening)
         if early:
             return early

@@ -18,8 +18,8 @@ from trilogue.actors.protocol.format.marks import NO_SETBACKS, Setbacks
 from trilogue.actors.protocol.ids import is_imported_id, sender_of
 from trilogue.actors.protocol.messages import Message
 from trilogue.client.calls import tracer
-from trilogue.client.calls.early_results import Listening
 from trilogue.client.calls.unfinished import Expressions
+from trilogue.client.calls.waiting import Listening
 from trilogue.client.direct.value_store import ValueStore
 from trilogue.commits.calls.call_messages import Arguments, CallMessage, OutgoingCall, cause_of_call, setting_of_timer
 from trilogue.commits.calls.continuations import Continuation

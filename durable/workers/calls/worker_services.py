@@ -8,7 +8,7 @@ from typing import Any, Protocol
 from trilogue.actors.protocol.format.marks import Setbacks
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.messages import Message
-from trilogue.client.calls.early_results import Listening
+from trilogue.client.calls.waiting import Listening
 from trilogue.commits.calls.call_messages import OutgoingCall
 from trilogue.durable.handlers.resources import Resources
 from trilogue.durable.replay.children.issuing import CalledActors

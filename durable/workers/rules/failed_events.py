@@ -10,7 +10,7 @@ An actor's failed call can be continued (``commits.failures``):
   next commit.
 - *Lost chains.* If nothing is kept of its chain, a continuation fails, because steps or the whole call may have taken effect.
   Only a recent failure without a journal is known to have had none, unless it was imported. A withdrawn chain
-  (``commit_io.erased_failures``) is lost too.
+  (``commit_io.kept_failures``) is lost too.
 - *Settling.* The commit that ends a continuation in any other way than by an error settles its chain. But if the continuation
   was cancelled before it began, it continues nothing. Neither does a parent's continuation of a call that was called off.
 """

@@ -14,7 +14,7 @@ from trilogue.actors.protocol.limits import KIB
 from trilogue.actors.protocol.sequencing import sequencer
 from trilogue.actors.protocol.sequencing.mutations import decide
 from trilogue.client import Client, Limits
-from trilogue.client.direct import batches
+from trilogue.client.direct import mutation_requests
 from trilogue.cluster.files import SUPERVISOR
 
 IMPATIENT = Limits(request_timeout_ms=1_000, credit_bytes_max=64 * KIB, subscribe_sessions_max=1)
@@ -60,7 +60,7 @@ def _in_separate_frames(self: sequencer.Sequencer, index: int, cut: Any = sequen
 BATCH_BUGS = {
     "a batch is split across frames": (sequencer.Sequencer, "cut_frame", _in_separate_frames),
     "expected_seq is ignored": (sequencer, "decide", lambda mutation, *more: decide(mutation._replace(if_head=-1), *more)),
-    "a repeated call gets new numbers": (batches, "UNANSWERED_BATCHES_MAX", 0),
+    "a repeated call gets new numbers": (mutation_requests, "UNANSWERED_BATCHES_MAX", 0),
 }
 
 

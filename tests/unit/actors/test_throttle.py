@@ -3,7 +3,7 @@
 import asyncio
 from types import SimpleNamespace
 
-from trilogue.actors.session.throttle import Throttle
+from trilogue.actors.session.submissions import Throttle
 
 
 def test_all_stores_keep_their_indexes_warm_whenever_the_cache_has_overflowed():

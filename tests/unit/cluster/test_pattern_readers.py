@@ -20,7 +20,7 @@ from trilogue.cli.commands import sessions as commands
 from trilogue.client import DEFAULT_LIMITS, TrilogueError
 from trilogue.client.client import parts_of
 from trilogue.client.reading.cursors import parse_cursor
-from trilogue.client.reading.selection import select
+from trilogue.client.reading.listing import select
 from trilogue.cluster.gateway import Gateway
 from trilogue.cluster.running.locate import LocatedSystem
 from trilogue.data_tools.export import datasets, read_tasks

@@ -18,8 +18,8 @@ from source_patches import fails_without
 from streamed_log import row, submit_of
 from trilogue import App, Client, read_only, wire
 from trilogue.actors.config import SessionConfig, StoreConfig
+from trilogue.actors.net.byte_stream import FrameReader
 from trilogue.actors.net.dialling import connect
-from trilogue.actors.net.frame_reader import FrameReader
 from trilogue.actors.protocol.delivery.fan_out import SHORT_PAGE_MESSAGES_MAX
 from trilogue.actors.protocol.errors import Corrupt, Unavailable
 from trilogue.actors.protocol.format.refusals import Code
@@ -30,8 +30,8 @@ from trilogue.actors.replication.replicated_log import ReplicatedLog
 from trilogue.actors.session import actor as session_actor
 from trilogue.actors.session.call_results import CallResults
 from trilogue.actors.session.lookups import PageReads
-from trilogue.actors.session.read_only_calls import ReadOnlyCalls
 from trilogue.actors.session.submissions import Recalls, SignsOfLife
+from trilogue.actors.session.workers import ReadOnlyCalls
 from trilogue.actors.store import actor as store_actor
 from trilogue.actors.store import reader
 from trilogue.actors.store.reader import StoreReader

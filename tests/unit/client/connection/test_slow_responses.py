@@ -8,7 +8,7 @@ import pytest
 from in_process_system import in_system
 from source_patches import fails_without
 from trilogue import App, CallTimeout, wire
-from trilogue.actors.net.pending_requests import PendingRequests
+from trilogue.actors.net.connection import PendingRequests
 from trilogue.actors.protocol.errors import Unavailable
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.session.router import MessageRouter

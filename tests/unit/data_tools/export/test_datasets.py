@@ -18,7 +18,7 @@ from trilogue.actors.protocol.layout import Layout
 from trilogue.actors.protocol.limits import tuned
 from trilogue.client import Client
 from trilogue.client.connection.discovery import find
-from trilogue.client.reading.selection import SelectedSessions
+from trilogue.client.reading.listing import SelectedSessions
 from trilogue.data_tools.export.datasets import assign, nodes_of, plan
 from trilogue.data_tools.export.manifest import RANGES
 from trilogue.data_tools.export.read_tasks import Cutter, Part, read

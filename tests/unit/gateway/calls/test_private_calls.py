@@ -19,9 +19,9 @@ from members import begun, holder, keyed_gateway, member
 from seeds import seed
 from trilogue import App, Client, Context, TerminalError, caller_may_signal, exposed, read_only
 from trilogue.client import Forbidden, NoResult, Prefix, Rights, new_token
-from trilogue.client.calls.own_calls import OwnEvents, standing_of
 from trilogue.client.client import parts_of
 from trilogue.client.commit_io.partition_io import access_to
+from trilogue.client.connection.queries import OwnEvents, standing_of
 from trilogue.cluster.gateway import Gateway
 from trilogue.durable.catalogue.entries import Catalogue
 

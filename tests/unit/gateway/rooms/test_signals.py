@@ -19,7 +19,7 @@ from trilogue.actors.net.connection import Connection
 from trilogue.actors.session import readers
 from trilogue.client import Client, Forbidden, Prefix, Rights, new_token
 from trilogue.client.client import parts_of
-from trilogue.client.connection.signals import send_signal
+from trilogue.client.connection.queries import send_signal
 from trilogue.cluster.gateway import Gateway
 from trilogue.gateway.rooms.signals import SIGNALS_AT_ONCE, SIGNALS_PER_S
 

@@ -1,4 +1,4 @@
-"""Keeps the results that arrive before a worker knows the seqs of its calls. Pure.
+"""What a client learns about a call beside its wait: a `Stall`, or a result that comes before the call's seq is known. Pure.
 
 - If a worker has declared a call's class on a connection, it gets the result there without an AWAIT (``result_waiters``).
 - Such a result can overtake the worker, which learns a call's seq only once all sends of its commit are stored.
@@ -6,9 +6,14 @@
   worker must then ask with AWAIT.
 """
 
+from collections.abc import Callable
 from typing import Final, NamedTuple
 
+from trilogue.actors.protocol.errors import CallStalled
+from trilogue.actors.protocol.format.handler_sessions import Stall
+
 RESULT_OVERHEAD_BYTES: Final = 300
+type Watcher = Callable[[tuple[str, int], Stall | None], None]
 
 
 class Listening(NamedTuple):
@@ -43,3 +48,29 @@ class EarlyResults:
         self.generation += 1
         self._outcomes.clear()
         self._size_bytes = 0
+
+
+def stalled_error(session: str, seq: int, stall: Stall) -> CallStalled:
+    where = "it" if stall.session in ("", session) else f"a call to {stall.session!r}, which it awaits,"
+    error = ": ".join(filter(None, (stall.type_name, " ".join(stall.message.split())))) or "an error"
+    what = "waits for its running steps" if stall.may_end else "has done work, and is retried or parked"
+    text = f"call {seq} to {session!r} is not over: {where} {what} after {error}"
+    advice = "Do not make a new call, but ask for this one's result later. See `trilogue handlers status`"
+    return CallStalled(f"{text}. {advice}", seq, stall.type_name, stall.message)
+
+
+class StallWatchers:
+    def __init__(self) -> None:
+        self._by_call: dict[tuple[str, int], list[Watcher]] = {}
+
+    def add(self, call: tuple[str, int], watcher: Watcher) -> None:
+        self._by_call.setdefault(call, []).append(watcher)
+
+    def remove(self, call: tuple[str, int], watcher: Watcher) -> None:
+        if len(watchers := self._by_call.pop(call)) > 1:
+            watchers.remove(watcher)
+            self._by_call[call] = watchers
+
+    def tell(self, call: tuple[str, int], stall: Stall | None) -> None:
+        for watcher in self._by_call.get(call, ()):
+            watcher(call, stall)

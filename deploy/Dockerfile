@@ -1,4 +1,4 @@
-# trilogue on Ray's official image, for KubeRay. From the checkout: docker build -f deploy/Dockerfile -t trilogue:0.9.0 .
+# trilogue on Ray's official image, for KubeRay. From the checkout: docker build -f deploy/Dockerfile -t trilogue:0.10.0 .
 FROM rayproject/ray:2.61.0-py314
 
 COPY --chown=ray:users pyproject.toml README.md LICENSE /tmp/trilogue/

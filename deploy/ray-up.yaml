@@ -15,8 +15,8 @@ file_mounts:
   ~/.ray/auth_token: ~/.ray/auth_token # from `ray get-auth-token --generate`
 setup_commands:
   - test -x ~/trilogue/bin/python || python3.14 -m venv ~/trilogue
-  - ~/trilogue/bin/pip install --force-reinstall --no-deps ~/trilogue-dist/trilogue-0.9.0-py3-none-any.whl
-  - ~/trilogue/bin/pip install ~/trilogue-dist/trilogue-0.9.0-py3-none-any.whl "ray[default]==2.61.0"
+  - ~/trilogue/bin/pip install --force-reinstall --no-deps ~/trilogue-dist/trilogue-0.10.0-py3-none-any.whl
+  - ~/trilogue/bin/pip install ~/trilogue-dist/trilogue-0.10.0-py3-none-any.whl "ray[default]==2.61.0"
   - >- # The services run as the SSH user, with whose key Ray's autoscaler sets up the other machines.
     for unit in trilogue-node.service trilogue-backup.service trilogue-backup.timer; do
     sed -e "s|^User=.*|User=$USER|" -e "s|=HOME=.*|=HOME=$HOME|" -e "s|/opt/trilogue|$HOME/trilogue|" ~/trilogue-deploy/$unit

@@ -15,7 +15,7 @@ spec:
       enableServiceLinks: false
       containers:
       - name: app
-        image: trilogue:0.9.0
+        image: trilogue:0.10.0
         command: [trilogue, handlers, run, "app:app"]
         env:
         - {name: TRILOGUE_ADDRESS, value: "trilogue:20000,trilogue:20001,trilogue:20002"}

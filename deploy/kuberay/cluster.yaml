@@ -15,7 +15,7 @@ spec:
         securityContext: &user {fsGroup: 100, fsGroupChangePolicy: OnRootMismatch} # the group of the image's user
         containers:
         - name: ray
-          image: &image trilogue:0.9.0 # deploy/Dockerfile
+          image: &image trilogue:0.10.0 # deploy/Dockerfile
           # KubeRay starts Ray after this script. The background part starts the system, or applies these options to it.
           # A head that is cut off would declare the other pods dead, so it runs only while it reaches Kubernetes' API server.
           args:

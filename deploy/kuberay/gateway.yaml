@@ -15,7 +15,7 @@ spec:
       enableServiceLinks: false
       containers:
       - name: gateway
-        image: trilogue:0.9.0
+        image: trilogue:0.10.0
         command: [trilogue, gateway, --listen, 0.0.0.0, --certificate, "off", --key, /var/run/secrets/trilogue/http_key]
         env:
         - {name: TRILOGUE_ADDRESS, value: "trilogue:20000,trilogue:20001,trilogue:20002"}

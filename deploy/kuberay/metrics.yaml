@@ -11,7 +11,7 @@ spec:
       enableServiceLinks: false
       containers:
       - name: metrics
-        image: trilogue:0.9.0
+        image: trilogue:0.10.0
         command: [trilogue, metrics, --listen, "0.0.0.0:9464"]
         env:
         - {name: TRILOGUE_ADDRESS, value: "trilogue:20000,trilogue:20001,trilogue:20002"}

@@ -49,7 +49,7 @@ def _one_early(self, lane, end, steps=page_steps.Stretch.steps):
     return steps(self._replace(places=[max(0, place - 1) for place in self.places]), lane, end)
 
 
-def _with_column(decode=excerpts._decode_sessions, **column):
+def _with_column(decode=excerpts._decode_columns, **column):
     return lambda record: replace(decode(record), **column)
 
 
@@ -62,8 +62,8 @@ FEATURE_BUGS: dict[str, tuple[str, Patch]] = {
     "a pattern matches every session": ("foreign", (pattern_pages, "_compiled", lambda _: [])),
     "a read to the end omits the last frames": ("incomplete", (PatternSource, "stored", _ends_early)),
     "a store ignores edits": ("body", (PartitionIndex, "last_edited", lambda *_: 0)),
-    "a store omits headers": ("headers", (excerpts, "_decode_sessions", _with_column(headers=None))),
-    "a store omits times": ("time", (excerpts, "_decode_sessions", _with_column(stored_at_us=1))),
+    "a store omits headers": ("headers", (excerpts, "_decode_columns", _with_column(header_sizes=None, headers=b""))),
+    "a store omits times": ("time", (excerpts, "_decode_columns", _with_column(stored_at_us=1))),
     "retention ignores ages": ("deleted", (LogTime, "ago", lambda self, _: self.now_us())),
     "retention keeps one message too few": ("deleted", (retention, "ExpiryRule", _KeepsOneLess)),
     "a writer ignores new rules": ("deleted", (retention.Retention, "change", _keeps_first_rules)),

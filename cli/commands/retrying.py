@@ -38,8 +38,6 @@ _PARTLY_RESUMED: Final = "some calls may be resumed: repeat the command for the 
 
 
 class Resumption(NamedTuple):
-    """The keys of `--json`."""
-
     kinds: list[FailedKind]
     made_by_actors: int
     resumed: list[dict[str, Any]]

@@ -220,16 +220,19 @@ def retry(
         end_with({"group": group, "changed": changed, "refused": refused}, json, lines, not refused)
     included = Included(include_closed, include_refusals or error_type is not None)
     done = command.resume_selected(sessions, selection, included) if seq is None else command.resume_one(sessions[0], seq)
-    lines = failed_calls.resumed_in_words(done.resumed, done.refused, done.left_out)
-    result = {
-        "group": group,
-        "kinds": done.kinds,
-        "made_by_actors": done.made_by_actors,
-        "resumed": done.resumed,
-        "refused": done.refused,
-        "left_out": done.left_out,
-    }
-    end_with(result, json, lines, not done.refused)
+    end_with(
+        {
+            "group": group,
+            "kinds": done.kinds,
+            "made_by_actors": done.made_by_actors,
+            "resumed": done.resumed,
+            "refused": done.refused,
+            "left_out": done.left_out,
+        },
+        json,
+        failed_calls.resumed_in_words(done.resumed, done.refused, done.left_out),
+        not done.refused,
+    )
 
 
 @app.command(help=ORDERS["skip"][0])

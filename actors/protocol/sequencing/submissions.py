@@ -68,7 +68,7 @@ def invalid_names(batch: Batch) -> dict[int, tuple[Code, str]]:
 def _are_short(names: str | list[str], bytes_max: int) -> bool:
     """Return True only if each name has 1 to `bytes_max` bytes."""
     if type(names) is str:
-        return 0 < 4 * len(names) <= bytes_max
+        return 0 < len(names.encode()) <= bytes_max
     return all(names) and (4 * max(map(len, names)) <= bytes_max or max(map(len, map(str.encode, names))) <= bytes_max)
 
 

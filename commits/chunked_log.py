@@ -67,7 +67,6 @@ class ChunkManifest(NamedTuple):
         return len(self.tail) * self.tail_commits > TAIL_REWRITTEN_BYTES_MAX
 
     def is_worn_out(self, contents_bytes: int, limits: Limits) -> bool:
-        """Return whether the log should begin again, given the size of what it describes."""
         return self.cost_bytes > 2 * contents_bytes + limits.log_slack_bytes or len(self.ranges) >= limits.chunk_ranges_max
 
     def packed(self) -> bytes:
@@ -140,7 +139,6 @@ def packed_in_parts(data: bytes | memoryview) -> Sequence[bytes | memoryview]:
 
 
 def _chunks_of(records: Iterable[bytes | memoryview], chunk_bytes: int) -> Iterator[bytes]:
-    """Cut a stream into chunks of this size. The last one may be smaller."""
     waiting = bytearray()
     for record in records:
         rest = memoryview(record)
@@ -204,7 +202,6 @@ class LogsWrite:
 
     @property
     def has_chunks(self) -> bool:
-        """Whether anything must be stored before the commit."""
         return any(append.chunks is not None for append in self.appends.values())
 
     def stored(self, seqs: Mapping[LogKind, Sequence[int]]) -> HandlerCommit:

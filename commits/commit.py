@@ -211,7 +211,6 @@ class HandlerCommit(NamedTuple):
 
     @property
     def needs_operator(self) -> bool:
-        """Whether the session waits for an operator: it is paused, or parked with no retry scheduled."""
         return self.parked is not None and not self.parked.retry_us
 
     @property

@@ -65,7 +65,6 @@ class Shelf(StrEnum):
 
     @property
     def kept_days(self) -> int:
-        """How long a failure on this shelf can be resumed."""
         return ERRORS_KEPT_DAYS if self is Shelf.ERRORS else REFUSALS_KEPT_DAYS
 
     @property
@@ -347,7 +346,6 @@ class ActorFailures:
         return is_unexpected and self.next_seq(note) is None and not self.is_closed(note)
 
     def is_settled(self, failure: FailureNote) -> bool:
-        """Return whether a continuation has ended the failure's chain."""
         return (last := self.last_end(failure.continuation)) is not None and last.kind == NoteKind.SETTLED
 
     def is_called_off(self, failure: FailureNote) -> bool:
@@ -369,7 +367,6 @@ class ActorFailures:
         return min((seq for seq in self.later_seqs(failure) if seq not in self._cancelled), default=None)
 
     def later_seqs(self, failure: FailureNote) -> list[int]:
-        """Return the seqs of the chain's calls after a failure, including the cancelled ones."""
         return [seq for seq in self._next_seqs.get(failure.continuation.origin, ()) if seq > failure.seq]
 
     def chains(self) -> list[Continuation]:

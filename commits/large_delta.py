@@ -4,7 +4,7 @@ Both strings are cut at their ``large_fields``. A field that the old string has 
 Any other is compared with the old field at its path. The cuts only guide the search, so the delta is correct for any bytes.
 
 In a state that has tables, each buffer of a column is compared with the same buffer of the former table. So each is searched a
-few times at most, and the work is linear in the table's size. Every match is verified, so the delta is correct for any bytes.
+few times at most, and the work is linear in the table's size. Every match is verified.
 
 Arrow's own reader has no positions to give, so the streams are found here. Bytes that merely resemble one do no harm.
 """
@@ -46,7 +46,6 @@ class ColumnBuffer(NamedTuple):
 
 
 def streams_in(packed: bytes, span: range) -> list[range]:
-    """Return the streams that are msgpack strings within `span`, in order."""
     streams: list[range] = []
     at, false_starts = span.start, 0
     is_string = packed.startswith(BIN32 + max(0, len(span) - 5).to_bytes(4), at)

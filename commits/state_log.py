@@ -2,7 +2,6 @@
 
 - Each record is a `Change`. Applied to an empty state, they give the state. The record [`ROOT`, delta] changes the root
   (``byte_delta``). A log begins with a *snapshot*: the records that build the whole state.
-- A new log begins once the old one is twice as large as the state.
 - A state without collections stays in the commit if it is small, or if most of it has changed. A *large* root, which would take
   over half of the commit, never does.
 - A manifest is the commit's `state` field. It begins with bytes that are no valid value.

@@ -137,7 +137,6 @@ class TimerIndex(Timers):
 
     @property
     def first(self) -> str:
-        """The name of the timer that fires next."""
         return str(self._by_turn.get(self._by_turn.keys[0]))
 
     def place_for(self, name: str, *, keeps_place: bool) -> int:

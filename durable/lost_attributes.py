@@ -119,7 +119,6 @@ class Snapshot:
         return any(len(part) != length for part, length in self._lengths)
 
     def restore(self) -> None:
-        """Undo the changes to the parts that were copied."""
         for part, copy in self._copies:
             part.clear()
             refill: Callable[[Any], None] = part.update if isinstance(part, dict | set) else part.extend

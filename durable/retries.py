@@ -170,7 +170,6 @@ def mark_as_refusal(error: BaseException, *, is_own: bool) -> None:
 
 
 def is_marked_as_own(error: BaseException) -> bool:
-    """Return whether `mark_as_refusal` has made this error the method's own refusal."""
     return bool(vars(error).get(_IS_REFUSAL))
 
 

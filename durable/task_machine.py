@@ -236,7 +236,6 @@ class TaskMachine:
             self._follow_activity()
 
     def awaited_s(self, now_s: float) -> float:
-        """Return for how long the call has only been *awaiting*."""
         return now_s - self._changed_s if self.waits and not self.steps else 0.0
 
     # ------------------------------------------------------------------ queues and named limits

@@ -241,7 +241,6 @@ class WorkerLoop(asyncio.SelectorEventLoop):
 
     @property
     def is_undisturbed(self) -> bool:
-        """Whether no handler can be waiting for a thread or a socket."""
         return self.jobs <= self.blocked_jobs() and not self._has_foreign_files()
 
     @property

@@ -45,7 +45,6 @@ _BY_BASE: Final = {
 
 
 def advice_for(cls: type) -> str:
-    """Return how to store the contents of an instance, or "" if there is no particular way."""
     for base in cls.__mro__:
         if advice := _BY_BASE.get(f"{base.__module__.partition('.')[0]}.{base.__name__}"):
             return advice
@@ -59,7 +58,6 @@ def advice_for(cls: type) -> str:
 
 
 def mismatch_text(cls: type, declared: abc.Collection[type]) -> str:
-    """Return the error text for an instance of `cls` where only other classes are declared."""
     names = " | ".join(kind_of(one) or one.__qualname__ for one in declared)
     text = f"the value is a {kind_of(cls) or cls.__qualname__}, but {names} is declared"
     if kind := kind_of(cls):

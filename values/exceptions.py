@@ -42,7 +42,6 @@ def text_of(error: object, characters_max: int | None, default: str = "") -> str
 
 
 def loaded_classes(lineage: Iterable[str], find: Callable[[str, Any], type] = class_named) -> Iterator[type[Exception]]:
-    """Yield those exception classes of a lineage that this process has loaded."""
     for name in lineage:
         with contextlib.suppress(BadValue):
             if not _is_mixture(name) and Exception in (cls := find(name, _is_exception)).__mro__:

@@ -12,8 +12,6 @@ are three layouts:
 A durable collection (``collections``) that is stored within a value has the form of a list or a dict. If its hint does not
 declare its class, its detail has the key "durable".
 
-The detail of an enum's member and of a named tuple has their ``names``, even if the hint implies the class.
-
 These tags name no class. A release that does not know one of them refuses the value:
 
     ndarray     a numpy array (``arrays``)
@@ -98,7 +96,6 @@ class Mismatch(BadValue):
 
 
 def has_unexpected_field(error: BaseException | None) -> bool:
-    """Return whether the error, or one that it has replaced, refuses a field that the class lacks."""
     while error is not None and not (isinstance(error, BadValue) and error.is_unexpected_field):
         error = error.__context__
     return error is not None
@@ -263,7 +260,6 @@ def marks_for(places: Places) -> dict[int, Mark]:
 
 
 def is_only_secret(mark: Mark) -> bool:
-    """Whether a mark has only the places of secrets."""
     return mark[0] is None and mark[1] is None and type(mark[2]) is dict and mark[2].keys() == {SECRETS_KEY}
 
 
@@ -294,7 +290,6 @@ def fenced(text: str) -> str:
 
 
 def unfenced(text: str) -> str:
-    """Return JSON text without the marks of its secrets."""
     return text.replace(FENCE, "")
 
 

@@ -195,7 +195,6 @@ def pack_timer(call: CallMessage, party: Party, setting: Setting) -> bytes:
 
 
 def party_of_timer(body: bytes) -> Party | None:
-    """Return the party that has set an actor's timer, or None if the timer does not say."""
     match _further_items(body):
         case [[str(sender), bool(is_restricted), *_], *_]:
             return Party(sender, is_restricted)

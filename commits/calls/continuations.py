@@ -2,7 +2,7 @@
 
 - A *continuation* is a call with the extra argument `CONTINUED`. No parameter can have this name.
 - That argument describes the *origin*, which is the first call of its chain. The method sees the origin's key, time and sender,
-  and has its restrictions.
+  and has its restrictions and its receivers.
 - In the call of a restricted caller, the argument means nothing, and is refused like any unknown one.
 - The error of a call that a handler awaits has the argument for its continuation as a further item. One more item says that the
   call is *lost*: it was a continuation, and its chain has expired or was deleted.
@@ -37,7 +37,6 @@ class Choice(IntEnum):
 
 
 def choice_of(*, anyway: bool, afresh: bool) -> Choice | None:
-    """Return the choice that these options make. Raises `UsageError` if they make both."""
     if anyway and afresh:
         raise UsageError("a call either goes on anyway or starts afresh: choose one")
     return Choice.ANYWAY if anyway else Choice.AFRESH if afresh else None
@@ -105,7 +104,6 @@ def continuing(call: CallMessage, packed: bytes) -> CallMessage:
 
 
 def without_continuation(call: CallMessage) -> CallMessage:
-    """Return the call with only its method's own arguments."""
     arguments = {name: value for name, value in call.arguments.items() if name != CONTINUED}
     if (ref := ref_of_call(call)) is not None:
         arguments[LARGE_ARGUMENTS] = ref.packed()
@@ -115,7 +113,6 @@ def without_continuation(call: CallMessage) -> CallMessage:
 
 
 def party_of(event: StoredEvent) -> Party:
-    """Return who has caused an actor's event."""
     if not event.seq:
         return (unpack_call(event.body) and party_of_timer(event.body)) or OWN
     if (continuation := continuation_of(event)) is not None:

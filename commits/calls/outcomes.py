@@ -77,7 +77,6 @@ class Failure(NamedTuple):
     group: list[Any] | None = None
 
     def to_outcome(self) -> bytes:
-        """Encode the failure as an outcome."""
         items = [*self]
         while items[-1] is None:
             items.pop()
@@ -154,7 +153,6 @@ def _attributes(error: BaseException) -> tuple[bytes, dict[str, bytes]]:
 
 
 def _without(classes: list[str], hidden: tuple[type, ...]) -> list[str]:
-    """Remove the hidden classes and their subclasses from a lineage."""
     removed = {name for name in classes if any(issubclass(cls, hidden) for cls in exceptions.loaded_classes([name]))}
     if name_of(errors.CallTimeout) in removed:
         removed |= {name_of(TimeoutError), name_of(OSError)}
@@ -219,7 +217,6 @@ def _loaded_attributes(packed: bytes) -> dict[str, Any]:
 
 @lru_cache(exceptions.SUBCLASSES_CACHED_MAX)
 def _combined(original: Any) -> Any:
-    """Return a subclass of both `CallFailed` and `original`."""
     bases = (original,) if issubclass(original, CallFailed) else (CallFailed, original)
     return printable_subclass(bases, lambda self: self._failure.message, lambda self: (error_of_failure, (self._failure,)))
 

@@ -181,7 +181,6 @@ def _readable(data: Any, mark: Mark, style: _Style) -> Any:
 
 
 def _member_name(detail: Any) -> str:
-    """Return the name of the enum's member or of the flags that a mark's detail has, or ""."""
     if type(detail) is not dict:
         return ""
     names = [detail[MEMBER]] if MEMBER in detail else detail.get(BITS, {}).values()

@@ -158,7 +158,6 @@ class Schedule(NamedTuple):
         return stored_at_us + self.after_us if self.after_us != UNSET else self.next_us(stored_at_us, stored_at_us)
 
     def next_us(self, due_us: int, now_us: int) -> int | None:
-        """Return the first due time after both `due_us` and `now_us`, or None."""
         now_us = max(now_us, due_us)
         if not self.cron:
             return due_us + self.every_us * ((now_us - due_us) // self.every_us + 1)

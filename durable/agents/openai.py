@@ -227,7 +227,6 @@ class TrilogueSession:
         return [json.loads(text) for text in reversed(texts)], view
 
     async def _newest(self, limit: int | None, records: AsyncIterator[ThreadRecord]) -> list[str]:
-        """Return up to `limit` items, newest first."""
         cached_seq, cached = self._cache
         texts: list[str] = []
         newest_seq = popped = 0

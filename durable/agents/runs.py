@@ -214,13 +214,11 @@ class AgentRun:
         return self.is_guarded or self.unchecked_inputs > 0
 
     def emit_held(self) -> None:
-        """Emit the held texts, which no guardrail can block any more."""
         texts, self.held = self.held, []
         for text in () if self.has_tripped else texts:
             self.ctx.emit({"text": text})
 
     def numbered(self, label: str) -> str:
-        """Return the label with the number of its use."""
         self._counts[label] += 1
         return f"{label} {self._counts[label]}"
 

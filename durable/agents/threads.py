@@ -145,7 +145,6 @@ class Thread:
         return None
 
     async def has(self, seq: int) -> bool:
-        """Return whether the message at `seq` is still stored."""
         try:
             return bool(await self._client.history(self.session, seq - 1, 1))
         except HistoryTrimmed:

@@ -315,7 +315,6 @@ async def _drop(
 
 
 async def _drop_upto(access: PartitionAccess, names: GroupSessionNames, shelf: Shelf, ends: Mapping[str, _End]) -> int:
-    """Trim these actors' work and notes on one shelf."""
     works: dict[str, int] = {}
     notes: dict[str, int] = {}
     origins: dict[str, _End] = {}

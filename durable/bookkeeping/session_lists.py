@@ -82,7 +82,6 @@ class SessionList(NamedTuple):
                     yield session, seq
 
     async def sessions(self, seqs: range, except_by: str | None = None) -> dict[str, int]:
-        """Return the distinct sessions of these `entries`, each with the seq of its last one."""
         return {session: seq async for session, seq in self.entries(seqs, except_by)}
 
     async def first(self, entries_max: int | None = None) -> tuple[list[str], bool]:

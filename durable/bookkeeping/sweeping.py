@@ -14,7 +14,6 @@
   a note, which a killed writer has left, get `value_abandoned_ms`.
 - The collector remembers the message that keeps each value, and reviews the value again once that message is trimmed. Other
   changes, such as an erasure over HTTP, are noticed when it drops this memory, every `REMEMBER_S`.
-- After a round that frees nothing, the pause grows with the number of values (`IDLE_VALUES_PER_S`).
 
 **Call events** (``commits.event_log``) are trimmed once they have expired.
 

@@ -7,9 +7,7 @@
 - pydantic reads a JSON number with a fraction or an exponent as a float. Where that would change a `Decimal` or an `int`, the
   number is rewritten as a string or as an integer.
 - With `must_be_quick`, the time is linear in the size of the arguments. Where it might not be, `MayBeSlow` is raised.
-- If a method's arguments have gained fields since it was first published, a worker may still lack them. The declared fields are
-  then marked (``values.json_marks``), so that such a worker refuses them.
-- A value whose schema is `writeOnly` is marked as a secret (``values.value_format``).
+- If a method's arguments have gained fields since it was first published, the declared ones are marked (``values.json_marks``).
 """
 
 import contextlib

@@ -79,7 +79,6 @@ class ClassDescription(NamedTuple):
         return found
 
     def for_members(self) -> ClassDescription:
-        """Return this description with only its exposed methods."""
         return self._replace(methods={name: one for name, one in self.methods.items() if one.is_exposed})
 
     def after(self, earlier: ClassDescription | None) -> ClassDescription:

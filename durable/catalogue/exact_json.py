@@ -130,7 +130,6 @@ def texts_by_key[K](keys: Sequence[K], values: Column, texts_of: Callable[[K, Co
 
 
 def _check_ranges(value: Any) -> None:
-    """Raise `ValueError` if the value is nested too deeply, or has a number that is out of range."""
     level = [value]
     for _ in range(DEPTH_MAX + 1):
         if {*map(type, level)} <= _SCALAR_TEXT.keys():

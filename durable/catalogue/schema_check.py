@@ -131,7 +131,6 @@ def _check_of_rules(rules: str) -> ScalarCheck | None:
 
 @cache
 def check_of_format(name: str) -> ScalarCheck:
-    """Return the check for one of the `_FORMATS`."""
     item: Any = _FORMATS[name]
     return ScalarCheck(pydantic.TypeAdapter(list[item]).validate_json)
 

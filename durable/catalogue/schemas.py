@@ -80,13 +80,11 @@ def describe(interface: ActorInterface) -> ClassDescription:
 
 
 def without_schemas(interface: ActorInterface, problem: str) -> ClassDescription:
-    """Describe only the names of a class's methods."""
     methods = {name: _undescribed(one, "", problem) for name, one in interface.methods.items()}
     return ClassDescription(interface.name, interface.group, "", methods, {})
 
 
 def secrets_of(interface: ActorInterface) -> ClassSecrets:
-    """Return where the class's state and its methods' values have secrets."""
     found = {STATE: _secret_paths(hint_of(interface.cls))}
     for name, method in interface.methods.items():
         found[name] = _with_secrets({key: one.hint for key, one in (*method.values.items(), (RESULT, method.result))})

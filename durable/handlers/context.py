@@ -375,7 +375,6 @@ class Context:
     def _send_call(
         self, session: str, kind: int, method: str, arguments: Arguments, detail: Any, is_one_way: bool
     ) -> tuple[object, Arguments]:
-        """See `OneWaySender`."""
         self._check_committable("actor")
         cause = self._call.cause_of_send(kind, session, method, arguments) if is_one_way else 0
         if kind != call_messages.SEND and session == self.session and (runner := self._call.runner) is not None:
@@ -388,7 +387,6 @@ class Context:
         return self._send(session, pack_call(kind, method, arguments, False, detail, cause), None, is_call=True), arguments
 
     def _await_call(self, call: OutgoingCall, value_of: Callable[[bytes], Any]) -> Awaitable[Any]:
-        """See `OneWaySender`."""
         self._check_committable("actor")
         return self._call.awaited_calls().result(call, value_of)
 
@@ -397,14 +395,12 @@ class Context:
             self._call.note_undoing(error, what, None)
 
     def _handle_requests(self, verb: str) -> HandleRequests:
-        """See `HandleOwner`."""
         self._check_committable(f"actor(…).METHOD.{verb}" if verb in ("start", "handle") else f"actor's handle.{verb}")
         if not self._call.is_async or self._call.scope is None:
             raise UsageError(f"{verb}(…) has to be awaited: write the method as `async def`, or use `send` for a one-way call")
         return self._call.handles(self._call.position_key())
 
     def _expressions(self) -> Expressions:
-        """See `HandleOwner`."""
         return self._call.expressions()
 
     def _series(self, what: str, name: str) -> Random:
@@ -419,7 +415,6 @@ class Context:
         return branch.series[name]
 
     def _own_actor(self) -> tuple[ActorInterface, str] | None:
-        """See `OneWaySender`."""
         runner = self._call.runner
         return None if runner is None else (runner.interface, self.session)
 

@@ -218,7 +218,6 @@ class EventLedger:
                 self._add_in_step(steps, value)
 
     def _within(self, outer: str) -> list[tuple[str, _Step]]:
-        """Return this step and those within it, if they have events."""
         found = ((name, self._steps.get(name)) for name in (outer, *sorted(self._inner.get(outer, ()))))
         return [(name, step) for name, step in found if step is not None and outer in step.steps]
 

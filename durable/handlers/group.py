@@ -161,7 +161,6 @@ class Group:
         vars(self).update(state)
 
     def snapshot(self) -> Group:
-        """Return a copy that later definitions do not change."""
         copy = Group(self.name)
         vars(copy).update(vars(self), handlers=[*self.handlers])
         return copy

@@ -13,7 +13,6 @@
   parks the actor. Its one-way and scheduled calls fail like awaited ones. The error of a one-way call is stored as its result.
   A scheduled call has no seq, so its error is stored as a `DeadLetter` in the actor's own session.
 - A scheduled call has the sender and the restrictions of the party that has set the schedule.
-- A continuation has the key, the time, the sender, the restrictions and the receivers of its origin (``calls.continuations``).
 """
 
 import asyncio
@@ -110,7 +109,6 @@ class ActorRunner:
 
     @cached_property
     def simple_methods(self) -> Mapping[str, MethodInterface]:
-        """The methods whose calls can be ``simple_calls``."""
         methods = self.interface.methods.items()
         return {name: one for name, one in methods if not (one.takes_context or one.is_read_only or name in self.async_methods)}
 
@@ -289,7 +287,6 @@ class ActorRunner:
         return (call := unpack_call(message.body)) is not None and scheduled_calls.cancels(call, party_of(message), timer)
 
     def sender_of(self, event: call_messages.StoredEvent) -> str:
-        """Return the name of the party that has caused the event."""
         return party_of(event).sender or sender_of(event.sender_id)
 
     def may_park(self, event: call_messages.StoredEvent) -> bool:
@@ -419,7 +416,6 @@ def _is_admitted(running: RunningCall) -> bool:
 
 
 def _check_restricted(method: MethodInterface, sender: str, is_admitted: bool) -> None:
-    """Raise `Forbidden` unless a restricted caller with this name may call the method."""
     if not is_admitted:
         raise not_exposed(method.label)
     if refusal := name_refusal(sender):

@@ -28,7 +28,6 @@ def name_of(set_up: object) -> str:
 
 
 def check_set_up(set_up: object) -> None:
-    """Raise `UsageError` unless `set_up` is a function that can be called without arguments."""
     if not callable(set_up):
         raise UsageError(f"@app.resource applies to a function that returns or yields the resource, not to {set_up!r:.100}")
     try:

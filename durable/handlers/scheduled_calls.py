@@ -11,8 +11,6 @@ Each body also names the party that has set the schedule. The timers of a restri
 it can replace and cancel only its own schedules, and cannot occupy another party's name. All other parties share their names,
 and also replace and cancel the schedules that restricted parties have under the same name.
 
-``calls.schedules`` keeps a new schedule from replacing or repeating another.
-
 A time (`at`, `cron`) is compared with the time of the event that sets it, so it does not depend on when a worker gets there. A
 delay (`after`, `every`) counts from the moment at which it is set. Otherwise a late actor would not wait at all.
 """

@@ -4,7 +4,6 @@
   an actor may sleep for months by design.
 - A timer counts while it is *overdue*: it is due, or its retry or its suspended event is, and no worker runs the session. The
   timers of a session that waits for an operator do not count.
-- While the partition has a worker, a timer is overdue only after `GRACE_S`.
 - The age of an actor's call begins no earlier than the end of that actor's last sleep. A timer's age begins no earlier than its
   session's last commit, because it may have waited for another call.
 - Work is *delayed* if only the workers or a named limit keep it waiting, and not a call of its session that sleeps or is held
@@ -33,7 +32,7 @@ from trilogue.durable.management.statuses import HELD_UP
 from trilogue.durable.workers.awaiting.sleeping_calls import open_requests
 from trilogue.durable.workers.rules.next_commits import unseen_signals
 
-GRACE_S: Final = 10
+GRACE_S: Final = 10  # While the partition has a worker, a timer is overdue only after this long.
 """This covers a worker's usual delay, and the difference between the clocks."""
 PAGE_ALARMS: Final = 2_000
 """This many alarms are read at a time, so that decoding them does not block the event loop."""

@@ -264,7 +264,6 @@ class _PartitionCheck:
 
 
 def _has_begun(commit: HandlerCommit) -> bool:
-    """Return whether the commit's next event has a journal, is running, or has failed."""
     return bool(commit.steps or commit.claim) or (commit.parked is not None and commit.parked.attempts > 0)
 
 

@@ -271,7 +271,6 @@ class PartitionFailures:
         return [*found.values()]
 
     async def _began_us(self, bounds: SessionBounds) -> int:
-        """Return when the first of these entries was stored, or 0 if it is trimmed."""
         first = await kept_failures.entries_in(self._access, SeqRange(bounds.session, bounds.first_seq - 1, bounds.first_seq))
         return first[0].stored_at_us if first else 0
 

@@ -152,7 +152,6 @@ async def _event_of(
 
 
 async def groups(client: Client) -> list[str]:
-    """Return the names of all groups that were created and not removed."""
     parts = parts_of(client)
     parts.links.routes.trust.need_all_rights("manage handlers")
     found = await parts.links.across(lambda layout: PartitionAccess(parts, 0, layout).groups())

@@ -416,7 +416,6 @@ def _event_finished_by(commit: HandlerCommit, before: HandlerCommit | None) -> t
 
 
 def _due_us_of_steps(commit: HandlerCommit) -> int:
-    """Return the due time of the timer to which the commit's steps belong, or 0."""
     if isinstance(commit.timers, UnreadTimers):  # An unfinished timer is the first one.
         return commit.timers.first_us if commit.steps_timer else 0
     return commit.timer_due_us(commit.steps_timer) if commit.steps_timer in commit.timers else 0

@@ -2,7 +2,6 @@
 
 - Closed calls and refusals are left out, unless the operator has selected them. The actor's present notes decide, because a
   call may have been closed since it was listed.
-- A parked call is retried only while it is the one that holds up its actor.
 - A parent that starts afresh closes its children and makes new ones. So a child does not start afresh beside its parent.
 
 *Discarding* failed calls removes what is kept of them, as if they had expired. Their messages and results stay.
@@ -55,7 +54,6 @@ class Included(NamedTuple):
     refusals: bool = False
 
     def omission(self, is_closed: bool, is_refusal: bool) -> Omission | None:
-        """Return why such a failure is left out, or None if it is resumed."""
         if is_closed and not self.closed:
             return "closed"
         return "refusals" if is_refusal and not self.refusals else None
@@ -82,7 +80,6 @@ def left_out_counts(omissions: Iterable[Omission | None]) -> LeftOutCounts:
 
 
 def left_out_in_words(counts: LeftOutCounts, closed_option: str, refusals_option: str) -> str:
-    """Say what is left out, and which options select it. Return "" if nothing is."""
     parts = (counts["closed"], "closed call", closed_option), (counts["refusals"], "refusal", refusals_option)
     return " and ".join(f"{counted(count, noun)} (to select, pass {option})" for count, noun, option in parts if count)
 

@@ -51,7 +51,6 @@ class Column(NamedTuple):
     convert: Callable[[Any], Any] = lambda value: value
 
     def cell(self, value: Any) -> Any:
-        """Convert a value to this column's Arrow type. None stays None."""
         return None if value is None else self.convert(value)
 
 

@@ -208,7 +208,6 @@ class _PartitionCalls:
         }
 
     async def _messages(self, actors: Mapping[str, Observation]) -> dict[str, tuple[str | None, int]]:
-        """Return {session: (method, time)} for each actor's next message that is still stored."""
         seqs = {session: _next_seq(one.commit) for session, one in actors.items() if not one.commit.unfinished_timer}
         runs = self._access.runs(*(SeqRange(session, seq - 1, seq) for session, seq in seqs.items()))
         return {run.session: (_method_in(run.bodies[0]), run.stored_at_us) async for run in runs}

@@ -209,7 +209,6 @@ def shielded_by(future: Any) -> list[Any]:
 
 
 def is_shielded(future: Any) -> bool:
-    """Return whether `asyncio.shield` protects this task, or a `gather` of it."""
     for callback, _ in getattr(future, "_callbacks", None) or ():
         if getattr(callback, "__module__", "") == "asyncio.tasks":
             cells = dict(zip(callback.__code__.co_freevars, callback.__closure__ or (), strict=True))

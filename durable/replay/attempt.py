@@ -113,8 +113,6 @@ class _OpenRequest:
 
 
 class Attempt:
-    """Follows the requests and the branches of one attempt, and records them."""
-
     # These have defaults here, because most attempts never change them.
     ending: StepEnding | None = None  # Set if steps were at work when the attempt closed.
     compensation: Undoing | None = None  # Set once the handler has got its stop.
@@ -275,7 +273,6 @@ class Attempt:
             raise self.cannot_continue("")
 
     def check_room(self, what: str, size_bytes: int, requests: int = 0) -> None:
-        """Raise `lacks_room` unless the journal can take this many more bytes and requests."""
         try:
             self.journal.check_room(size_bytes, requests)
         except CallTooLong as error:
@@ -557,7 +554,6 @@ class Attempt:
             self._record_timers()
 
     def record_request(self, request: BranchRequest, place: int) -> None:
-        """Add the request to the journal, unless it is recorded."""
         assert request.subject is not None
         if request.subject not in self.journal.requested:
             branch = request.branch

@@ -185,7 +185,6 @@ class Branches:
 
     @property
     def is_sequential(self) -> bool:
-        """Whether only the handler's own task runs, without a timer."""
         return len(self.by_task) == 1 and not self.root.timers
 
     def current(self) -> Branch:
@@ -218,7 +217,6 @@ class Branches:
             self.failed[guardian] = TaskFailure(self.ticks, error or (earlier.error if earlier else None))
 
     def nearest(self, id: bytes) -> Branch:
-        """Return the running branch with this id, or else its nearest running ancestor."""
         while id not in self._by_id:
             id = id[:-ID_PART_BYTES]
         return self._by_id[id]

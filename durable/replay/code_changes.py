@@ -150,7 +150,6 @@ class FormerNames:
         return recorded
 
     def candidates(self, kind: str, name: str, former: Sequence[str]) -> list[str]:
-        """Return the names under which an operation may have a record."""
         names = *former, name
         return [*names, *(self._recorded_as[kind, one] for one in names if (kind, one) in self._recorded_as)]
 
@@ -161,5 +160,4 @@ class FormerNames:
                 self._attempt.notes.append(JournalEntry(Kind.RENAMED, "", 0, (kind, name, recorded)))
 
     def later_name(self, step: str) -> str | None:
-        """Return the newest name of the step that is recorded under this one, if it was renamed."""
         return next((name for (kind, name), one in reversed(self._recorded_as.items()) if (kind, one) == (STEP, step)), None)

@@ -131,7 +131,6 @@ def going_on(journal: CallJournal) -> list[JournalEntry]:
 
 
 def may_start_afresh(journal: CallJournal) -> bool:
-    """Return whether the call has a past to drop, and has not got a stop."""
     return bool(journal.entries) and journal.get(Kind.STOPPED, "") is None
 
 

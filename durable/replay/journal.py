@@ -5,8 +5,6 @@ msgpack array ``[kind, subject, place, value]``. The *subject* is a step's name,
 an asyncio timer. Later attempts repeat the entries that have a *place*, in the order of their places (``replay_order``). An
 entry may be added long after it got its place, as when a failure turns out to have been caught.
 
-A small journal is stored in the commit (``recorder``), and a large one in a log.
-
 The journal also decides whether an error leaves a call *half done*, so that it must be retried or parked, and not ended:
 
 - A call has *done work* once a step has finished, or a call has left that has not failed and was not given up.
@@ -162,7 +160,6 @@ class JournalEntry:
         return self.packed_if_small() or b"".join(self.result_parts())
 
     def packed_if_small(self) -> bytes | None:
-        """Return the stored form, or None for a step's large result."""
         if type(self.value) is StepResult and len(self.value.packed) > LARGE_RESULT_BYTES:
             return None
         return pack((self.kind, self.subject, self.place, self.value))
@@ -251,7 +248,6 @@ class CallJournal:
             records.append(entry.value if is_decoded else CallRecord(*entry.value[: len(CallRecord._fields)]))
 
     def check_room(self, size_bytes: int, requests: int = 0) -> None:
-        """Raise `CallTooLong` unless the journal can take this many more bytes and requests."""
         limits = self.limits
         if len(self.requested) + requests > limits.journal_requests_max or (requests and len(self.entries) > ENTRIES_MAX):
             raise CallTooLong(f"a call may have {limits.journal_requests_max:,} steps and awaited calls: {_ADVICE_ON_LENGTH}")

@@ -77,7 +77,6 @@ def same_arguments(recorded: CallRecord, present: CallRecord) -> bool | None:
 
 
 def arguments_in(preview: str) -> dict[str, str]:
-    """Return the named values in a preview, as they are shown."""
     _, *parts = re.split(r"(?:^|, |\()([\w.]+)=", preview)
     return {name: shown.rstrip(")") for name, shown in zip(parts[::2], parts[1::2], strict=True)}
 
@@ -112,7 +111,6 @@ class Record(Described):
     taker: Wanted | None = None
 
     def may_go_to(self, wanted: Wanted) -> bool:
-        """Return whether it is free, and has the request's target, and no other name."""
         is_renamed = self.call.name and wanted.call.name and self.call.name != wanted.call.name
         return self.taker is None and self.target == wanted.target and not is_renamed
 
@@ -243,7 +241,6 @@ class WaitMatcher:
                 self._untaken.setdefault(name_of(entry.subject), OrderedDict())[entry.subject] = at
 
     def oldest_among(self, kind: bytes, names: Iterable[str]) -> str | None:
-        """Return the name that has the oldest record left, if any has one."""
         left = ((self._untaken.get(wait_name(kind, name)), name) for name in names)
         return min(((next(iter(records.values())), name) for records, name in left if records), default=(0, None))[1]
 
@@ -256,7 +253,6 @@ class WaitMatcher:
                 return subject
 
     def may_be_moved(self, subject: bytes) -> bool:
-        """Return whether the wait has no record of its own, while one with its name is left."""
         untaken = self._untaken.get(name_of(subject), ())
         return bool(untaken) and subject not in untaken
 

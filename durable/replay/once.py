@@ -5,7 +5,6 @@
 - The name of a step that has a result or is running cannot be used again, except by another run of the step around it.
 - A step within another step's work is recorded like any other, but has no place in the order.
 - A replay skips a step, so what the step does to its context variables does not reach the handler.
-- A recorded outcome stands only for the inputs that it was recorded with (``premises``).
 - A step ends with its attempt (``step_runs``). If it is cancelled for that reason, what it returns is not recorded.
 - A step ends only with its threads and its Ray work. A result that its thread returns after a cancellation is *late*. It is
   recorded, and the branch gets it, and is cancelled at its next `await` instead. But a stop is raised in its place.

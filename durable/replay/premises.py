@@ -168,7 +168,6 @@ class Premises:
                 break
 
     def passed_over(self) -> list[Subject]:
-        """Return the unreached operations before the last one that the replay has reached."""
         return [subject for subject, place in self.unreached.items() if place < self._furthest]
 
     def is_new(self, request: BranchRequest) -> bool:
@@ -319,7 +318,6 @@ def asking_choice(doubt: str) -> CannotContinue:
 
 
 def _operations_in(journal: CallJournal, line: Iterable[JournalEntry]) -> Iterator[JournalEntry]:
-    """Yield the first entry of each operation, in their order."""
     # A call that is made again gets another seq, and so the uses of its handle get other names.
     repeated = {f" {call.session} call " for at, call in enumerate(journal.calls) if journal.is_repeated_afresh(at)}
     seen: set[Subject] = set()

@@ -324,7 +324,6 @@ class SharedWork:
         self.is_running = True
 
     def join(self) -> asyncio.Future[None]:
-        """Return a future for the end of the running work, whether that succeeds or not."""
         self._joined = self._joined or deque()
         self._joined.append(woken := asyncio.get_running_loop().create_future())
         return woken

@@ -8,7 +8,6 @@ its `except` block runs the step `refund`. A replay is cancelled at `ship` again
 - If the handler's task was busy outside of any request, a replay waits until it is at the same position in the code.
 - A worker may have died in work that the journal lacks. A new stop then waits until no branch is busy, so that each gets it at
   its first request without a record. `CATCH_UP_S_MAX` bounds that wait, because a longer pause ends with a commit.
-- An awaited call that the stop cancels is stopped too (``children.giving_up``).
 - *Missed stops.* If the handler ends without its new stop, the next attempt gets that earlier: at the latest instead of the
   last outcome. The event counts as stopped at once if it has made no request, or if it has passed the place of a recorded stop.
 

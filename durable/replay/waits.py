@@ -2,7 +2,6 @@
 
 - A wait is a request. Loops and branches may repeat the name of a sleep or of a queue (``matching``), but not that of a
   question (``commits.long_calls``), however its first wait has ended: a late answer to that one would count for the next.
-- Its due time is recorded when it is first made.
 - The ``call_machine`` decides its outcome when its turn in the line has come, and that is recorded. So a wait that is cancelled
   first leaves a queue's signal to the next one.
 - A signal whose value does not fit the wait's type is refused, and the wait continues. A received value stays as it is.

@@ -4,8 +4,6 @@
 
 - Each commit of the call lists them. If it makes none, a change gets a commit of its own after `FIRST_REPORT_S`, so that a step
   which recovers at once costs none. Such commits are at least `REPORTS_APART_S` apart.
-- The log has a step's failures 1, 2, 4, 8 and so on, and any that comes `LOG_AGAIN_US` after the last logged one. The worker's
-  bound applies too.
 
 **The `Stall` of an awaited child** goes into its parent's claim, so that a client which waits for the parent learns of it. The
 parent's method sees nothing. It must keep waiting, because the child is not over.
@@ -225,7 +223,6 @@ def or_briefly(text: str) -> dict[str, str]:
 
 
 def bound_failure_logs() -> None:
-    """Apply the bound to the loggers that report failed events and failed read-only calls."""
     for name in _LOGGERS:
         logging.getLogger(name).addFilter(_is_admitted)
 

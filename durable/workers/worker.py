@@ -250,7 +250,6 @@ class HandlerWorker:
             self._partitions.remove(one)
 
     def stop(self, error: BaseException | None = None) -> None:
-        """Make the `run` method return. If `error` is given, make `run` raise it instead."""
         self._error = self._error or error
         self.stopped.set()
 

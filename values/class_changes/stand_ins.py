@@ -41,7 +41,7 @@ class ClassShape(NamedTuple):
     options: tuple[str, ...] | None
 
 
-_made: dict[ClassShape, type] = {}
+_made: dict[ClassShape, type] = {}  # No `BoundedCache`: threads share it without a lock, and must get the same class.
 
 
 def stand_in_detail(cls: type) -> dict[str, Any]:
@@ -49,7 +49,6 @@ def stand_in_detail(cls: type) -> dict[str, Any]:
 
 
 def shape_of(name: str, data: Any, detail: Any) -> ClassShape | None:
-    """Return the shape of a stored value's class, or None if that class can have no stand-in."""
     if type(detail) is dict and STAND_IN in detail:
         if FIELDS in detail:
             return ClassShape(name, tuple(detail[FIELDS]), None)
@@ -95,7 +94,6 @@ def _is_bare(cls: Any) -> bool:
 
 @lru_cache(STAND_INS_CACHED_MAX)
 def _options_of(cls: Any) -> tuple[str, ...] | None:
-    """Return the options of a stand-in for a class that is not importable, or None if it can have none."""
     is_local = "<locals>" in cls.__qualname__
     if is_named_tuple(cls):
         fields, options = cls._fields, tuple[str, ...]()

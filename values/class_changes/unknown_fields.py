@@ -45,7 +45,6 @@ def _parts_of(value: Any, path: Path = (), enters_sets: bool = False) -> Iterato
 
 
 def _in_use(value: Any) -> Iterator[Any]:
-    """Yield the parts of a value, and those of the decoded items of its durable collections."""
     for _, one in _parts_of(value):
         yield one
         if type(one) in DURABLE_CLASSES:

@@ -264,7 +264,6 @@ class DurableList[T](DurableCollection, MutableSequence[T]):
         return Flushed(origin, [*earlier, *edits], stored.edited(edits)) if edits else self._base
 
     def _replacements(self) -> Iterator[Edit]:
-        """Yield an edit for each run of stored items that have changed."""
         start, run = 0, list[bytes]()
         for slot in sorted(slot for slot in self._values if slot < self._stored.length):
             if (packed := self._dump(0, self._values[slot], slot)) != self._stored.at(slot):

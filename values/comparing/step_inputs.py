@@ -158,7 +158,6 @@ def _class_in(module: str, name: str) -> type | None:
 
 
 def _defaults_of(cls: Any) -> dict[str, Any]:
-    """Return the default of each field, which is None if it has none."""
     if issubclass(cls, tuple):
         return {name: cls._field_defaults.get(name) for name in cls._fields}
     if issubclass(cls, pydantic.BaseModel):

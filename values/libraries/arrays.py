@@ -38,7 +38,6 @@ def is_array(cls: type) -> bool:
 
 
 def is_numpy_scalar(cls: type) -> bool:
-    """Whether `cls` is a numpy number, bool or string type whose values fit a built-in Python type."""
     return is_numpy(cls) and any(cls is load_numpy().dtype(code).type for code in _BUILT_IN_CODES)
 
 

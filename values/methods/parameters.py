@@ -292,7 +292,6 @@ class Parameter(TypedValue):
         return self.dump_seen(self._default) if not self.is_required and (is_copied or _is_plain(self._default)) else None
 
     def has_seen_types(self, seen: bytes) -> bool:
-        """Return whether the hint still has the types that it had when `dump_seen` ran."""
         return seen.startswith(self._types_digest)
 
     def load_seen(self, seen: bytes) -> Any:

@@ -21,7 +21,6 @@ def batch_at(flatbuffer: bytes | memoryview, *, is_dictionary: bool) -> int:
 
 
 def field_at(flatbuffer: bytes | memoryview, table: int, index: int) -> int:
-    """Return the position of a field of a flatbuffer's table, or 0 if it is absent."""
     vtable = table - number_at("<i", flatbuffer, table)
     entry = 4 + 2 * index
     offset = number_at("<H", flatbuffer, vtable + entry) if entry < number_at("<H", flatbuffer, vtable) else 0

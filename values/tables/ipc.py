@@ -222,7 +222,6 @@ def _fields_within(field: pa.Field) -> Iterator[pa.Field]:
 
 
 def check_stream_size(size_bytes: int, cells: int) -> None:
-    """Raise `BadValue` if a stream is too large, or has too many cells for its size."""
     if size_bytes > VALUE_BYTES_MAX:
         raise BadValue(over_limit_text("the table", size_bytes))
     if cells > 8 * size_bytes + EMPTY_CELLS_MAX:

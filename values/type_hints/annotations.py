@@ -61,7 +61,6 @@ def _without_hiding_members(annotate: Any) -> Any:
 
 
 def _is_type(value: Any) -> bool:
-    """Whether this is a type, a construct of `typing`, or a module, as in ``datetime.date``."""
     return isinstance(value, type | ModuleType) or get_origin(value) is not None or type(value).__module__.startswith("typing")
 
 

@@ -155,7 +155,6 @@ class RecordSchema:
 
     @cached_property
     def names_by_alias(self) -> dict[str, str]:
-        """Maps the keys that the fields may have in JSON to their names."""
         names = {name: name for name in self.hints}
         for name, hint in self.hints.items():
             for one in (self._fields[name], *getattr(hint.source, "__metadata__", ())):
@@ -176,7 +175,6 @@ class RecordSchema:
         return {**value.__dict__, **(value.__pydantic_extra__ or {})} if self.allows_extra else value.__dict__
 
     def others_of(self, value: Any) -> dict[str, Any]:
-        """Return the attributes of an instance that are not fields."""
         if self.is_model:
             return dict(value.__pydantic_private__ or {})
         return {name: one for name, one in attributes_of(value).items() if name not in self._fields}
@@ -238,7 +236,6 @@ def hints_within(hint: Hint, *, enters_records: bool) -> Iterator[Hint]:
 
 
 def options_within(hint: Hint) -> Iterator[Option]:
-    """Yield all that a hint allows at any depth, also in the fields of its classes."""
     return (option for one in hints_within(hint, enters_records=True) for option in one.options)
 
 

@@ -147,7 +147,6 @@ class Evidence:
 
 
 def has_failed(parked: Parked) -> bool:
-    """Return whether a session waits because its event has failed, and not for another reason."""
     return parked.attempts > 0
 
 

@@ -6,7 +6,6 @@ For the page's failed calls (``commits.failures``):
   that continues it, and the newest page costs little.
 - A failed call whose message was removed precedes the first message, and takes the room that the messages leave.
 - A note does not say which message a scheduled call has followed, so its due time selects its page.
-- The number of notes and the size of the work are bounded. The page says what it lacks for that reason.
 """
 
 import asyncio
@@ -123,7 +122,6 @@ class PageBounds(NamedTuple):
 
     @property
     def has_start(self) -> bool:
-        """Whether no stored message precedes the page."""
         return not self.messages or self.messages[0].seq == self.first_seq
 
     @property

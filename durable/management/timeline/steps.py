@@ -118,7 +118,6 @@ def result_of(outcome: bytes, bytes_max: float, child: str = "") -> ShownValue:
 
 
 def returned_in(outcome: bytes) -> bytes | str:
-    """Return the stored value in a whole, successful outcome."""
     return outcome[1:].decode(errors="replace") if outcome[:1] == JSON else outcome[1:]
 
 
@@ -224,7 +223,6 @@ def afresh_us_of(journal: CallJournal) -> int:
 
 
 def has_compensated(journal: CallJournal) -> bool:
-    """Return whether the call has begun a step or another call since it got its stop."""
     if (stop := journal.get(Kind.STOPPED, "")) is None:
         return False
     later = journal.entries[journal.entries.index(stop) :]

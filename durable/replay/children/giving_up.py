@@ -78,7 +78,6 @@ class ChildStops:
                 self.stop(*item)
 
     def is_open(self, index: int) -> bool:
-        """Return whether the call is unfinished, or has a failure on which the handler has not acted."""
         returned = self._journal.get(Kind.RETURNED, index)
         return returned is None or (is_error(returned.value or b"") and self._journal.get(Kind.CAUGHT, index) is None)
 
@@ -146,7 +145,6 @@ class ChildStops:
         return await self._turns.seq_of(index)
 
     async def await_stored(self) -> None:
-        """Wait until all stops are stored. Raises their errors."""
         while self._batches:
             await (batch := next(iter(self._batches)))
             self._batches.discard(batch)

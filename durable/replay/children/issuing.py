@@ -1,7 +1,5 @@
 """Decides which calls of an attempt are new, sends those, and knows their seqs.
 
-- In a later attempt, a call takes an earlier call's record (``replay.matching``), and does not leave again, unless that is
-  void.
 - A one-way send is held until the event commits. So it is a mistake to make a new call that would overtake one.
 - A stored journal may list one-way sends that have left before a call (`Kind.LEFT`). Those are not sent again.
 - A call is one of the session's sends. It leaves with a commit that records it, while the event is still unfinished.
@@ -149,7 +147,6 @@ class CallTurns:
         return seq
 
     def known_seq(self, index: int) -> int | None:
-        """Return the seq of a call that has left, or None if that is not known yet."""
         if (stored := self._journal.get(Kind.STORED, index)) is not None:
             return int(stored.value)
         first, seqs = listed_seqs(self._attempt.machine.call_seqs)

@@ -6,8 +6,6 @@ its caller gets an error, and both continue.
 - *Timeout.* A call that has not begun when its timeout ends is cancelled (``commit_io.cancelling``), and then never runs.
 - Once a commit shows that a call has begun, it is awaited without a limit, and without further requests. Any cycle of waiting
   actors includes a call that has not begun, so the timeout ends every deadlock.
-- An outcome that retention has deleted is read from the ``bookkeeping.kept_outcomes``.
-- A call that is given up is cancelled, or gets a stop.
 - *Looks.* The default timeout ends only when two *looks* in a row have found the called actor stuck at the same call, without
   being queued (``sleeping_calls``) in between. Looks are half a timeout apart, or more while the call itself is the queued one.
   An actor that is working, or awaits one that is, is not stuck (``sleeping_calls``, *working*).
@@ -61,7 +59,6 @@ LOOKS_PER_S_MAX: Final = 1_000  # The first looks of a large fan-out are spread,
 
 
 def _is_final(outcome: bytes) -> bool:
-    """Return whether no later run can change this outcome."""
     return not is_error(outcome) or is_cancellation(outcome) or is_lost(outcome)
 
 

@@ -113,7 +113,6 @@ class LeftChildren:
         return bool(continuation_in(self._outcome_of(index))) and not (journal.is_void(index) or journal.has_given_up(index))
 
     async def _is_resumed(self, index: int) -> bool:
-        """Return whether a child's failure has been resumed, which makes its record void."""
         if (child := await self._stored(index)) is None:
             return False
         call, seq = child

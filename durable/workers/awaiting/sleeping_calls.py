@@ -119,7 +119,6 @@ class ActorLook(NamedTuple):
     is_in_cycle: bool = False
 
     def is_behind_work(self, seq: int) -> bool:
-        """Return whether this call waits for its turn behind an event that leads to work."""
         return self.working_before is not None and seq >= self.working_before
 
 

@@ -147,7 +147,6 @@ class SupervisedCall:
     timeout: AttemptTimeout | None = None  # That of its handler's retry policy.
 
     def set_timer(self, kind: CallTimer, delay_s: float, callback: Callable[..., None], *arguments: object) -> None:
-        """Call back after a delay, in place of the earlier timer of this kind."""
         if kind in self.timers:
             self.timers.pop(kind).cancel()
         if self.machine.stage is not ENDED:

@@ -115,7 +115,6 @@ class RunningCalls:
         return None if one is None else one.places.permit
 
     def held_call(self, handled: HandledSession | None) -> HandlerCall | None:
-        """Return the session's call, if the stop of its job holds it back."""
         one = self._table.running.get(handled) if handled is not None else None
         return one.call if one is not None and one.call.is_held else None
 

@@ -338,7 +338,6 @@ class EventRequests:
 
     @property
     def has_left_work(self) -> bool:
-        """Whether a handler that has returned may have left tasks or children behind."""
         return len(self.attempt.branches.by_task) > 1 or self.attempt.on_caught is not None
 
     async def end_left_work(self) -> None:

@@ -191,7 +191,6 @@ class EventWriter:
                 self._is_claiming = False
 
     async def _has_rival(self) -> bool:
-        """Return whether another worker has added a record, if the last check was `CHECK_S` ago."""
         if self._checked_s is None or self._writers.loop.time() - self._checked_s < CHECK_S:
             return False
         return await self._host.in_partition_of(self._handled.session, self._last_number) > self._head

@@ -76,7 +76,6 @@ def isolate_arithmetic() -> None:
 
 
 def have_changed(variables: Context) -> bool:
-    """Return whether a variable has another value than when `isolate` returned these."""
     try:
         return variables != copy_context()
     except Exception:  # Values such as arrays cannot be compared. Unchanged ones never are.

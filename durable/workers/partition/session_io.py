@@ -117,7 +117,6 @@ class SessionIO:
         return self._access.links.routes.layout != self._access.layout
 
     def partition_of(self, session: str) -> Partition:
-        """Return the partition that has one of this partition's sessions now."""
         if not self.is_divided:
             return self._access, self._names
         access = access_to(self._access.parts, session)

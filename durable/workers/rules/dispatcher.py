@@ -173,7 +173,7 @@ class Dispatcher:
         self.shares = 0  # Those of the partition that this worker owns.
         self.busy: dict[str, HandledSession] = {}
         self._contested = contested  # `Contested.numbers`
-        self._idle: OrderedDict[str, HandledSession] = OrderedDict()  # In LRU order.
+        self._idle: OrderedDict[str, HandledSession] = OrderedDict()  # In LRU order. A `BoundedCache` has one bound, not two.
         self._idle_bytes = 0
         self._names = names
         self._handler_of = handler_of
@@ -304,7 +304,6 @@ class Dispatcher:
     # ------------------------------------------------------------------ sessions in memory
 
     def _handler_for(self, session: str) -> Handler | None:
-        """Return the session's handler, or None if it has none, or another worker owns it."""
         if (handled := self._idle.get(session)) is not None:
             return handled.handler
         return None if session.startswith(HIDDEN) or not self.owns(session) else self._handler_of(session)
@@ -349,7 +348,6 @@ class Dispatcher:
                 self._idle_bytes -= evicted.commit_bytes
 
     def _keep(self, handled: HandledSession, run: Run, headers: Sequence[bytes]) -> None:
-        """Buffer the message run if it directly follows the buffered runs and the session's share of memory is not used up."""
         waiting, bodies = handled.waiting, run.bodies
         if waiting:
             follows = run.first_seq == waiting[-1].first_seq + len(waiting[-1].bodies)
@@ -699,7 +697,6 @@ class Dispatcher:
         self._advance(handled)
 
     def _watch_call(self, handled: HandledSession) -> None:
-        """Cancel a running call that has no uncommitted result, or check its commit, or renew its claim."""
         commit, machine = handled.commit, handled.machine
         assert machine is not None
         if commit is None or (commit.parked is not None and commit.needs_operator):

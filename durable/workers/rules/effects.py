@@ -198,11 +198,9 @@ class HandledSession:
 
     @property
     def is_blocked(self) -> bool:
-        """Whether the session waits for the response to an effect other than its call."""
         return self.phase in BLOCKED
 
     def enter(self, phase: Phase) -> None:
-        """Change the phase. Raise `InvariantBroken` unless `TRANSITIONS` allows that."""
         if phase not in TRANSITIONS[self.phase]:
             violated("session {!r} cannot go from phase {} to {}", self.session, self.phase.name, phase.name)
         self.phase = phase

@@ -54,7 +54,6 @@ def is_due(commit: HandlerCommit, now_us: int) -> bool:
 
 
 def unseen_signals(commit: HandlerCommit) -> int:
-    """Count the signals and stops that have come since the commit's event was suspended, if it is."""
     if commit.suspension is None or commit.steps_timer:
         return 0
     return max(0, sum(one.seq == commit.cursor + 1 for one in commit.signals) - commit.suspension.seen)

@@ -143,7 +143,6 @@ class PartitionProgress:
 
     @property
     def next_party(self) -> PartyLoad | None:
-        """The party whose next queued session may begin now."""
         party = self._scheduler.next_party(working := self.working)
         return party if party is not None and working <= self.working_max else None
 
@@ -166,7 +165,6 @@ class PartitionProgress:
 
     @property
     def has_room(self) -> bool:
-        """Whether a checkpoint is loaded, and the next checkpoint could list all working sessions."""
         return self.frame is not None and self.working <= self._limits.checkpoint_sessions_max
 
     def tick(self) -> None:
@@ -408,7 +406,6 @@ class PartitionProgress:
         self._sessions.effects.append(self._loading)
 
     def take_alarms(self, run: Run) -> None:
-        """Schedule the alarms of a run that was loaded, or came through the feed."""
         last = self._loading.last if self._loading is not None else self._span
         is_bookmark = sender_of(run.sender_id) == BOOKMARK_SENDER
         alarms = [Alarm(due_us, session, is_bookmark) for due_us, session in map(unpack, run.bodies)]

@@ -218,7 +218,6 @@ def as_arrived(runs: Sequence[PendingRun], arrivals: Arrivals) -> list[PendingRu
 
 
 def _cut(run: PendingRun, count: int) -> tuple[PendingRun, PendingRun | None]:
-    """Return the run's first `count` messages, and the others if there are any."""
     if count >= len(run.bodies):
         return run, None
 

@@ -178,7 +178,6 @@ class CallScheduler:
         return self._has_room(party.source, slots, working)
 
     def next_party(self, working: int) -> PartyLoad | None:
-        """Return the first party with a backlog that may begin a session."""
         for source in self.backlog.sources:
             if self._has_room(source, self.slots.size, working):
                 for party in source.backlog:  # Only parties with many sessions are passed over, so this is brief.
@@ -196,7 +195,6 @@ class CallScheduler:
         return has_slot and working < self._working_max and len(self.starting) < self._starting_max
 
     def _counted(self, party: PartyLoad) -> int:
-        """Return the number of the party's sessions that count towards holding it back."""
         return party.waiting if len(self.waiting) >= self._waiting_max else party.queued
 
     def _is_crowded_out(self, source: SourceLoad) -> bool:

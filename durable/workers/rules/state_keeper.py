@@ -121,7 +121,6 @@ def with_cached_timers(cache: StateCache, session: str, commit: HandlerCommit) -
 
 
 def parked_without_log(commit: HandlerCommit, now_us: int) -> HandlerCommit:
-    """Return the commit that parks a session, because its `unread_log` lacks chunks."""
     if isinstance(commit.timers, UnreadTimers):
         parked = Parked(chunked_log.MISSING_TIMERS, now_us, commit.cursor)
     else:

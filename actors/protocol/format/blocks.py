@@ -1,7 +1,7 @@
-"""Stores messages as blocks (`wire.Block`) of a few kilobytes, each of which is one record of a frame. Pure.
+"""Stores messages as blocks (`wire.Block`) of about `BLOCK_BYTES`, each of which is one record of a frame. Pure.
 
 An index entry points to a block and has its CRC, so one session's history reads and checks only the blocks that concern it.
-A client sorts each batch by session, so that a session's messages share few blocks.
+A client sorts a batch by session unless nearly all differ, so that a session's messages share few blocks.
 """
 
 from bisect import bisect_right
@@ -34,7 +34,7 @@ from trilogue.actors.protocol.ids import OUTBOX_ID_HEX_DIGITS
 from trilogue.wire import BATCH, ROW_OVERHEAD_BYTES, Batch, Block, ReaderBatch, concatenated
 
 BLOCK_BYTES: Final = 32 * 1024
-"""Only a block of one row is larger. A run that was written as one, such as an atomic batch, is never divided."""
+"""Only a block of one row is larger, or of a run that was written as one, such as an atomic batch: that is never divided."""
 _ORIGIN: Final = -OUTBOX_ID_HEX_DIGITS - 1
 
 type Messages = Sequence[Batch | Sequence[Any]]

@@ -6,7 +6,6 @@ import json
 import re
 import shlex
 import sys
-from dataclasses import dataclass
 
 import pytest
 import typer
@@ -14,49 +13,14 @@ import typer
 from bounded_system import give_clients
 from local_system.scripts import DEADLINE_S
 from local_system.waiting import eventually
-from trilogue import App, CallFailed, Context, RetryPolicy, SyncClient, TerminalError, launch, retried
+from shops import paying
+from shops.paying import Order, Zone, app, world
+from trilogue import CallFailed, SyncClient, TerminalError, launch
 from trilogue.cli import main as cli
 from trilogue.client.commit_io import resuming
 
 pytestmark = pytest.mark.part("programs")
-
-TEXT = "[/x]\x1b[2J\u202e\nforged"
-app = App("shop")
-bugs = set()
-charges = []
-refunds = []
-
-
-@app.actor
-@dataclass
-class Order:
-    @retried(RetryPolicy(attempts=1))
-    async def pay(self, ctx: Context) -> str:
-        await ctx.once("charge", charges.append, ctx.key)
-        if bugs:
-            raise KeyError("trackng")
-        return "paid"
-
-    async def place(self, ctx: Context) -> str:
-        try:
-            return await self.pay(ctx)
-        except KeyError:
-            await ctx.once("refund", refunds.append, ctx.key)
-            raise
-
-    @retried(RetryPolicy(attempts=1))
-    async def bill(self, ctx: Context) -> None:
-        await self.pay(ctx)
-
-    def refuse(self) -> None:
-        raise TerminalError(TEXT)
-
-
-@app.actor
-@dataclass
-class Zone:
-    async def order(self, ctx: Context) -> str:
-        return await ctx.actor(Order, "child").pay()
+new_world = paying.new_world
 
 
 @pytest.fixture
@@ -69,8 +33,6 @@ def trilogue(tmp_path, capsys):
         assert all(line.isprintable() for line in printed.split("\n"))
         return code, json.loads(printed) if "--json" in words else printed
 
-    bugs.add("typo")
-    charges.clear()
     with launch(data=tmp_path / "data", in_process=True, allow_tmpfs=True, partitions=1), app.start():
         yield run
 
@@ -140,7 +102,7 @@ def test_discarding_asks_first_and_takes_only_the_selected_calls(trilogue, clien
 
 
 def test_the_suggested_commands_resume_what_was_counted_once(trilogue, client, monkeypatch):
-    bugs.clear()
+    world.error = None
     assert trilogue("handlers retry shop --all") == (0, "no session is eligible\n")
     [of_actor] = suggested(trilogue("handlers retry shop Order/b")[1])
     code, text = trilogue(of_actor)
@@ -148,7 +110,7 @@ def test_the_suggested_commands_resume_what_was_counted_once(trilogue, client, m
     of_kind, of_one = suggested(trilogue("calls --status failed --error-type KeyError --since 1h --until 2099-01-01")[1])
     assert trilogue(f"{of_one} --yes")[1].startswith("call 1 to Order/a continues as call 8\n")
     assert trilogue(of_one) == (0, "call 1 to Order/a continues as call 8\n")
-    assert client.actor(Order, "a").pay.handle(8).result() == "paid"
+    assert client.actor(Order, "a").pay.handle(8).result().key == "shop/Order/a/1"
     monkeypatch.setattr(sys.stdin, "isatty", lambda: True)
     monkeypatch.setattr(typer, "confirm", lambda *_, **__: False)
     code, text = trilogue(of_kind)
@@ -164,7 +126,7 @@ def test_the_suggested_commands_resume_what_was_counted_once(trilogue, client, m
     assert trilogue("handlers retry shop Zone/z Order/late --status failed")[0] == 0
     eventually(lambda: not trilogue("calls --json")[1]["calls"], DEADLINE_S, "the continuations have run")
     assert listed(trilogue) == [*["Order/a.refuse"] * 6, *["Order/late.refuse"] * 2]
-    assert len(charges) == len(set(charges)) == 3
+    assert len(world.charges) == len(set(world.charges)) == 3
     assert trilogue(of_kind) == (0, "no failed call matches\n")
 
 
@@ -208,7 +170,7 @@ def test_a_choice_reaches_only_the_calls_that_were_named_or_shown(trilogue):
         client.actor(Order, "bug").bill.send()
         handles = {id: client.actor(Order, id).place.start() for id in "abcde"}
         eventually(lambda: len(listed(trilogue)) == 5 and parked(trilogue), DEADLINE_S, "all calls have failed")
-        bugs.clear()
+        world.error = None
         assert "repeats its finished steps" in trilogue("handlers retry shop Order/e --status failed --afresh --yes")[1]
         trilogue("handlers retry shop --status failed --yes")
         eventually(lambda: parked(trilogue) == ["a", "b", "bug", "c", "d"], DEADLINE_S, "the resumed calls are parked")
@@ -223,14 +185,14 @@ def test_a_choice_reaches_only_the_calls_that_were_named_or_shown(trilogue):
         assert (code, re.findall(r"(Order/\w+): .*'refund'", text)) == (2, ["Order/c", "Order/d"])
         assert "left out: 1 session parked for other reasons" in text
         assert trilogue("handlers retry shop --all --afresh --yes --json")[1]["changed"] == {"Order/c": True, "Order/d": True}
-        assert [one.resume().result(DEADLINE_S) for one in handles.values()] == 5 * ["paid"]
-        assert [sum(f"Order/{id}/" in key for key in charges) for id in handles] == [1, 1, 2, 2, 2]
+        assert [one.resume().result(DEADLINE_S).count for one in handles.values()] == 5 * [1]
+        assert [sum(f"Order/{id}/" in key for key in world.charges) for id in handles] == [1, 1, 2, 2, 2]
         assert parked(trilogue) == ["bug"]
 
 
 def test_closed_calls_and_refusals_are_left_out_unless_they_are_selected(trilogue, client):
     client.actor(Order, "b").pay.handle(1).cancel()
-    bugs.clear()
+    world.error = None
     left_out = "1 closed call (to select, pass --include-closed) and 6 refusals (to select, pass --include-refusals)"
     text = trilogue("calls --status failed")[1]
     assert re.search(r"Order +b +1 +pay .* closed", text)

@@ -15,10 +15,8 @@ import shutil
 import signal
 import subprocess
 import sys
-import threading
 import time
 import urllib.request
-from dataclasses import dataclass
 
 import pytest
 
@@ -30,6 +28,7 @@ from local_system.scripts import DEADLINE_S
 from local_system.system import LocalSystem
 from local_system.waiting import eventually
 from prometheus import firing_alerts
+from shops import plain
 from trilogue import wire
 from trilogue.actors import host_checks
 from trilogue.actors.runtime import system_calls
@@ -158,27 +157,10 @@ def system(operator):
 @pytest.fixture
 def shop(system):
     """Return an app that does not run yet, its class, a client, and an event that ends all slow calls."""
-    app, released = App("shop"), threading.Event()
-
-    @app.actor
-    @dataclass
-    class Order:
-        def place(self) -> None:
-            pass
-
-        def fail(self) -> None:
-            raise KeyError("a bug")
-
-        def block(self) -> None:
-            released.wait()
-
-        async def hang(self) -> None:
-            while not await asyncio.to_thread(released.wait, 0.1):
-                pass
-
+    app, order, released = plain.new_app()
     with SyncClient("ann") as client:
         try:
-            yield app, Order, client, released
+            yield app, order, client, released
         finally:
             released.set()
 

@@ -1,11 +1,9 @@
 """Failed calls on real files: retention, backups, `verify` and a full disk."""
 
 import asyncio
-import os
 import shutil
 import threading
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass
 from datetime import timedelta
 
 import pytest
@@ -16,7 +14,9 @@ from local_system.bare import NEW, PATIENCE_S, BareSystem
 from local_system.small_disk import small_disk
 from local_system.waiting import eventually
 from local_system.working import working
-from trilogue import App, Context, RetryPolicy, SyncClient, retried
+from shops import paying
+from shops.paying import Order, app, world
+from trilogue import SyncClient
 from trilogue.actors.protocol.limits import Limits, tuned
 from trilogue.actors.protocol.retention_policy import RetentionRule
 from trilogue.client import HistoryTrimmed, Unavailable
@@ -28,24 +28,7 @@ from trilogue.durable.bookkeeping import failure_review
 
 trilogue, back_up = in_process.trilogue, in_process.back_up
 MIB = 1 << 20
-app, charges, bugs = App("shop"), [], set()
-
-
-@pytest.fixture(autouse=True)
-def _new_world():
-    charges.clear()
-    bugs.add("pay")
-
-
-@app.actor
-@dataclass
-class Order:
-    @retried(RetryPolicy(attempts=1))
-    async def pay(self, ctx: Context, note: str = "", receipt_bytes: int = 0) -> str:
-        await ctx.once("charge", lambda: charges.append(ctx.key) or os.urandom(receipt_bytes))
-        if bugs:
-            raise KeyError("trackng")
-        return note
+new_world = paying.new_world
 
 
 def fail(client, id, *arguments):
@@ -85,7 +68,7 @@ def test_a_call_whose_message_and_result_have_expired_is_listed_and_resumed(tmp_
             assert await is_gone(client, "Order/1")
             calls = await app.calls(client, status="failed")
             assert [(one.id, one.seq) for one in calls] == [("1", 1), ("2", 1)]
-            bugs.clear()
+            world.error = None
             # Retention could now remove a continuation before it runs, like any call.
             system.record = system.record._replace(keep_bytes=0, keep_s=0, keep_rules=())
             await asyncio.to_thread(system.restart, "store-1")
@@ -95,14 +78,14 @@ def test_a_call_whose_message_and_result_have_expired_is_listed_and_resumed(tmp_
             async with working(system, app):
                 for id in ("1", "2"):
                     handle = await client.actor(Order, id).pay.handle(1)
-                    assert await (await handle.resume()).result() == f"note {id}"
+                    assert (await (await handle.resume()).result()).text == f"note {id}"
 
     record, limits = NEW._replace(copies=1, min_copies=1, **retention), tuned(retention_look_ms=50, key_honoured_ms=1_100)
     with BareSystem(tmp_path, stores=1, sessions=2, record=record, limits=limits) as system:
         system.start("store-1", "session-0")
         system.take("session-0")
         asyncio.run(work())
-    assert charges == ["shop/Order/1/1", "shop/Order/2/1"]
+    assert world.charges == ["shop/Order/1/1", "shop/Order/2/1"]
 
 
 @contextmanager
@@ -127,15 +110,15 @@ def test_each_failure_in_a_backup_of_a_busy_system_has_its_work(trilogue, back_u
     places = [f"backup-{number}" for number in range(3)]
     with started("data", partitions=2) as client, app.start(), failing_steadily(client):
         for place in places:
-            count = len(charges) + 12
-            eventually(lambda: len(charges) > count, PATIENCE_S, "more calls have failed")  # noqa: B023
+            count = len(world.charges) + 12
+            eventually(lambda: len(world.charges) > count, PATIENCE_S, "more calls have failed")  # noqa: B023
             back_up(place)
     assert trilogue("verify", "--data", "data")["ok"]
-    bugs.clear()
+    world.error = None
     for place in places:
         assert trilogue("verify", "--backup", place)["ok"]
         trilogue("restore", place, "--data", f"restored-{place}")
-        charges.clear()
+        world.effects.clear()
         with started(f"restored-{place}") as client:
             calls = failed(client)
             assert len(calls) >= 6
@@ -144,10 +127,12 @@ def test_each_failure_in_a_backup_of_a_busy_system_has_its_work(trilogue, back_u
                 assert seqs == [*range(1, len(seqs) + 1)]
             seqs = app.resume(client, calls)
             with app.start():
-                results = [client.actor(Order, one.id).pay.handle(seq).result() for one, seq in zip(calls, seqs, strict=True)]
+                results = [
+                    client.actor(Order, one.id).pay.handle(seq).result().text for one, seq in zip(calls, seqs, strict=True)
+                ]
             assert (results, failed(client)) == ([one.id for one in calls], [])
-        assert not {*charges} & {f"shop/Order/{one.id}/{one.seq}" for one in calls}
-        assert len(charges) <= 6, "only the calls that were running at the cut"
+        assert not {*world.charges} & {f"shop/Order/{one.id}/{one.seq}" for one in calls}
+        assert len(world.charges) <= 6, "only the calls that were running at the cut"
 
 
 def test_a_full_disk_lists_failures_refuses_to_resume_them_and_is_freed_by_their_expiry(tmp_path):
@@ -179,12 +164,12 @@ def test_a_full_disk_lists_failures_refuses_to_resume_them_and_is_freed_by_their
         assert len(failed(operator)) == 80
         with pytest.raises(Unavailable, match="the disk of store-1 is full"):
             operator.actor(Order, "0").pay.handle(1).resume()
-        bugs.clear()
+        world.error = None
         assert len(failed(operator)) == 80
         (data / "other").unlink()
         eventually(lambda: not client.state.trouble, PATIENCE_S, "the store has space")
-        assert client.actor(Order, "0").pay.handle(1).resume().result(PATIENCE_S) == "note"
-        assert (len(charges), len(failed(operator))) == (80, 79)
+        assert client.actor(Order, "0").pay.handle(1).resume().result(PATIENCE_S).text == "note"
+        assert (len(world.charges), len(failed(operator))) == (80, 79)
 
         fill()
         with_client(operator, review)

@@ -1,19 +1,17 @@
 """`status`, `handlers status`, `doctor` and the metrics report hung, parked and retrying sessions."""
 
-import asyncio
 import json
 import re
-import threading
-from dataclasses import dataclass
 
 import pytest
 
 from bounded_system import give_clients, look_patiently
 from local_system.scripts import DEADLINE_S
 from local_system.waiting import eventually
+from shops import plain
 from trilogue.cli import main as cli
 from trilogue.client import SyncClient
-from trilogue.cluster import App, RetryPolicy, launch
+from trilogue.cluster import RetryPolicy, launch
 from trilogue.durable.management import group_status
 
 pytestmark = pytest.mark.part("programs")
@@ -39,26 +37,7 @@ def trilogue(tmp_path, monkeypatch, capsys):
 @pytest.fixture
 def shop(trilogue):
     """Run a worker, and return a client, an actor class, and an event that ends all slow calls."""
-    app, released = App("shop"), threading.Event()
-
-    async def block():
-        released.wait()
-
-    @app.actor
-    @dataclass
-    class Order:
-        async def ship(self) -> None:
-            while not await asyncio.to_thread(released.wait, 0.1):
-                pass
-
-        def plain(self) -> None:
-            released.wait()
-
-        async def in_coroutine(self) -> None:
-            await block()
-
-        async def in_child_task(self) -> None:
-            await asyncio.gather(block())
+    app, order, released = plain.new_app()
 
     def fail(event, ctx):
         raise OSError("no route")
@@ -67,7 +46,7 @@ def shop(trilogue):
     app.on("sms/*", retry=RetryPolicy(first_delay_s=30))(fail)
     with app.start(), SyncClient("ann") as client:
         try:
-            yield client, Order, released
+            yield client, order, released
         finally:
             released.set()
 
@@ -91,7 +70,7 @@ def metrics(trilogue):
 def test_a_hung_call_is_named_everywhere_and_changes_no_exit_code_of_a_status(trilogue, shop):
     client, order, released = shop
     for k in range(5):
-        client.actor(order, f"{k}\x1b[2J").ship.start()
+        client.actor(order, f"{k}\x1b[2J").hang.start()
     wait_until_stuck(trilogue, hung=5)
     code, text = trilogue("status")
     assert code == 0
@@ -108,7 +87,7 @@ def test_a_hung_call_is_named_everywhere_and_changes_no_exit_code_of_a_status(tr
     assert (findings(trilogue), metrics(trilogue)["hung_seconds"]) == ([], 0)
 
 
-@pytest.mark.parametrize("method", ["plain", "in_coroutine", "in_child_task"])
+@pytest.mark.parametrize("method", ["block", "block_in_coroutine", "block_in_child_task"])
 def test_a_call_that_blocks_its_worker_is_named(trilogue, shop, method):
     client, order, released = shop
     getattr(client.actor(order, "17"), method).start()
@@ -123,7 +102,7 @@ def test_a_call_that_blocks_its_worker_is_named(trilogue, shop, method):
 
 def test_parked_and_retrying_sessions_are_reported_and_paused_ones_are_not(trilogue, shop):
     client, order, _ = shop
-    client.actor(order, "17").ship.start()
+    client.actor(order, "17").hang.start()
     for session in ("mail/1", "mail/2", "sms/1"):
         client.send(session, b"")
     wait_until_stuck(trilogue, parked=2, retrying=1, hung=1)

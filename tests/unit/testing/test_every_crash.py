@@ -2,27 +2,16 @@
 
 import asyncio
 import itertools
-from dataclasses import dataclass
 
 import pytest
 
+from shops import plain
 from trilogue.client import UsageError
-from trilogue.cluster import App
 from trilogue.testing import at_every_crash_point
 
 pytestmark = pytest.mark.real_clock
 
-app = App("shop")
-
-
-@app.actor
-@dataclass
-class Order:
-    paid: int = 0
-
-    def pay(self, amount: int) -> int:
-        self.paid += amount
-        return self.paid
+app, Order, _ = plain.new_app()
 
 
 @pytest.fixture
@@ -36,8 +25,8 @@ def shop(system):
 @pytest.mark.parametrize("is_one_way", [False, True])
 def test_a_reference_to_the_first_system_is_reported(shop, is_async, is_one_way):
     def pays(system, order):
-        system.client.actor(Order, "own").pay(1)
-        (order.pay.send if is_one_way else order.pay)(1)
+        system.client.actor(Order, "own").add(1)
+        (order.add.send if is_one_way else order.add)(1)
 
     async def pays_async(system, order):
         pays(system, order)
@@ -56,7 +45,7 @@ def test_ids_that_differ_between_runs_are_reported(shop):
 
     @at_every_crash_point
     def pays(system):
-        system.client.actor(Order, str(next(ids))).pay(1)
+        system.client.actor(Order, str(next(ids))).add(1)
 
     with pytest.raises(AssertionError, match=r"'Order/0' .*did not happen.*'Order/1'.*same ids"):
         pays(shop)
@@ -68,7 +57,7 @@ def test_a_fake_that_remembers_the_first_run_is_reported(shop):
     @at_every_crash_point
     def pays(system):
         if not paid:
-            paid.append(system.client.actor(Order, "1").pay(1))
+            paid.append(system.client.actor(Order, "1").add(1))
 
     with pytest.raises(AssertionError, match=r"did not happen.*reset"):
         pays(shop)
@@ -77,7 +66,7 @@ def test_a_fake_that_remembers_the_first_run_is_reported(shop):
 def test_a_run_that_fails_before_its_crash_does_not_blame_the_crash(shop):
     @at_every_crash_point
     def pays(system, order):
-        assert order.pay(1) == 1
+        assert order.add(1) == 1
 
     with pytest.raises(AssertionError) as raised:
         pays(shop, shop.client.actor(Order, "1"))
@@ -92,11 +81,11 @@ def test_the_calls_of_a_fixture_do_not_shift_the_crash_points(shop):
 
     @at_every_crash_point
     def pays(system):
-        system.client.actor(Order, "1").pay(1)
+        system.client.actor(Order, "1").add(1)
         system.settle()
         crashes.extend((one.at, one.nth) for one in system.crashes)
 
-    shop.client.actor(Order, "1").pay(1)
+    shop.client.actor(Order, "1").add(1)
     shop.settle()
     pays(shop)
     pays(shop)
@@ -105,6 +94,6 @@ def test_the_calls_of_a_fixture_do_not_shift_the_crash_points(shop):
 
 @pytest.mark.part("programs")
 def test_a_test_without_a_crash_point_fails(shop):
-    at_every_crash_point(lambda system: system.client.actor(Order, "1").pay(1))(shop)
+    at_every_crash_point(lambda system: system.client.actor(Order, "1").add(1))(shop)
     with pytest.raises(UsageError, match="passed no crash point"):
         at_every_crash_point(lambda system: None)(shop)

@@ -3,29 +3,17 @@
 import json
 import re
 import shlex
-from dataclasses import dataclass
 
 import pytest
 
+from shops import plain
 from trilogue import App
 from trilogue.cli import main as cli
 from trilogue.testing import TestSystem
 
 pytestmark = pytest.mark.real_clock
-app, audit = App("shop"), App("audit", begin="first")
-
-
-@app.actor
-@dataclass
-class Order:
-    count: int = 0
-
-    def add(self, count: int = 1) -> int:
-        self.count += count
-        return self.count
-
-    def divide(self) -> float:
-        return 1 / self.count
+app, _, _ = plain.new_app()
+audit = App("audit", begin="first")
 
 
 @audit.on("Order/*")
@@ -103,7 +91,7 @@ def test_each_hint_reaches_the_session_of_its_own_app(system, trilogue):
 def test_the_calls_of_one_actor_are_listed_and_resumed_alone(system, trilogue):
     system.allow_failures()
     for key in "4", "5":
-        trilogue("call", f"Order/{key}", "divide")
+        trilogue("call", f"Order/{key}", "fail")
     listed = json.loads(trilogue("calls", "Order/4", "--status", "failed", "--json")[1])["calls"]
     assert [one["id"] for one in listed] == ["4"]
     hints = re.findall("`trilogue (handlers retry .*?)`", trilogue("calls", "Order/4", "--status", "failed")[1])

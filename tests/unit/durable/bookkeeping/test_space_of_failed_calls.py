@@ -1,11 +1,12 @@
 """What is kept of failed calls is freed when they expire, and a flood of them is bounded."""
 
 from collections import Counter
-from dataclasses import dataclass, field
 
 import pytest
 
-from trilogue import App, Context, NoResult, RetryPolicy, TerminalError, retried
+from shops import paying
+from shops.paying import Order, app, world
+from trilogue import NoResult, TerminalError
 from trilogue.client.client import parts_of
 from trilogue.client.commit_io.kept_failures import keep_work
 from trilogue.client.commit_io.partition_io import all_partitions
@@ -14,47 +15,7 @@ from trilogue.commits.failures import all_kept, all_lists
 from trilogue.durable.workers import failure_keeper
 
 pytestmark = pytest.mark.real_clock
-
-app = App("space")
-
-
-@dataclass
-class World:
-    is_broken: bool = True
-    charges: list = field(default_factory=list)
-
-
-world = World()
-
-
-@pytest.fixture(autouse=True)
-def _new_world():
-    vars(world).update(vars(World()))
-
-
-@app.actor
-@dataclass
-class Order:
-    @retried(RetryPolicy(attempts=1))
-    async def pay(self, ctx: Context, data: bytes = b"") -> str:
-        await ctx.once("charge", world.charges.append, ctx.key)
-        if world.is_broken:
-            raise KeyError("trackng")
-        return ctx.key
-
-    async def refuse(self, ctx: Context, data: bytes = b"", step_bytes: int = 0) -> str:
-        await ctx.once("look", lambda: world.charges.append(ctx.key) or bytes(step_bytes))
-        if world.is_broken:
-            raise TerminalError("no money")
-        return ctx.key
-
-    @retried(RetryPolicy(attempts=1))
-    async def worsen(self, ctx: Context) -> None:
-        await ctx.once("look", world.charges.append, ctx.key)
-        raise TerminalError("no money") if world.is_broken else KeyError("trackng")
-
-    async def decline(self, ctx: Context) -> str:
-        return await self.refuse(ctx)
+new_world = paying.new_world
 
 
 def failed(system, **selection):
@@ -81,7 +42,7 @@ def test_notes_work_and_lists_are_freed_after_the_period_of_their_shelf_and_youn
     system.start(app)
     order = system.client.actor(Order, id)
     order.pay.start()
-    order.refuse.start()
+    order.decline.start()
     system.advance(days=6)
     young = order.pay.start()
     system.advance(days=1, minutes=30)
@@ -95,8 +56,8 @@ def test_notes_work_and_lists_are_freed_after_the_period_of_their_shelf_and_youn
     assert stored(system) == {"e": 2, "ed": 2, "e:": 2}
     system.advance(hours=1)
     assert stored(system) == {"e": 1, "ed": 1, "e:": 1}
-    world.is_broken = False
-    assert young.resume().result() == world.charges[-1]
+    world.error = None
+    assert young.resume().result().key == world.charges[-1]
     system.advance(days=31)
     assert stored(system) == {}
 
@@ -122,20 +83,20 @@ def test_work_whose_commit_was_never_written_is_freed_too(system, monkeypatch):
 @pytest.mark.bounds(listed_refusals_max=8)
 def test_a_flood_of_refusals_with_steps_keeps_the_newest_and_evicts_no_other_kind(system, actors):
     system.start(app)
-    error, other = system.client.actor(Order, "0").pay.start(), system.client.actor(Order, "other").decline.start()
+    error, other = system.client.actor(Order, "0").pay.start(), system.client.actor(Order, "other").decline_too.start()
     handles = []
     for number in range(80):
-        handles.append(system.client.actor(Order, str(number % actors)).refuse.start())
+        handles.append(system.client.actor(Order, str(number % actors)).decline.start())
         with pytest.raises(TerminalError):
             handles[-1].result()
-    counts, kept = stored(system), len(failed(system, method="refuse"))
+    counts, kept = stored(system), len(failed(system, method="decline"))
     assert counts == {"e": 1, "ed": 1, "e:": 1, "r": kept + 1, "rd": kept + 1, "r:": kept + 1}
     assert kept == (8 if actors == 1 else 16), "each of the two partitions has a list"
-    world.is_broken = False
-    charges = len(world.charges)
+    world.error = None
+    effects = len(world.effects)
     for handle in (error, other, *handles[-8:]):
         handle.resume().result()
-    assert len(world.charges) == charges
+    assert len(world.effects) == effects
     with pytest.raises(NoResult):
         handles[0].resume()
 
@@ -149,7 +110,7 @@ def test_a_flood_of_refusals_with_steps_keeps_the_newest_and_evicts_no_other_kin
 @pytest.mark.bounds(listed_refusal_bytes_max=1_000_000)
 def test_refusals_are_bounded_by_their_size_and_the_newest_stays(system, arguments):
     system.start(app)
-    handles = [system.client.actor(Order, "1").refuse.start(**arguments) for _ in range(8)]
+    handles = [system.client.actor(Order, "1").decline.start(**arguments) for _ in range(8)]
     system.settle()
     kept = 1 if len(arguments.get("data", b"")) > 1_000_000 else 3
     assert [one.seq for one in failed(system)] == [one.seq for one in handles[-kept:]]
@@ -163,7 +124,7 @@ def test_refusals_that_arrive_at_once_leave_nothing_that_no_list_has(system):
     for _ in range(3):
         system.stop(app)
         for number in range(100):
-            system.client.actor(Order, str(number)).refuse.start()
+            system.client.actor(Order, str(number)).decline.start()
         system.start(app)
         counts = stored(system)
         assert counts["r"] == counts["rd"] == counts["r:"] <= 102
@@ -173,14 +134,15 @@ def test_refusals_that_arrive_at_once_leave_nothing_that_no_list_has(system):
 def test_evicting_errors_gives_a_warning_and_takes_the_refusal_that_began_their_chain(system, caplog):
     system.start(app)
     order = system.client.actor(Order, "1")
-    refused = order.worsen.start()
+    world.error = TerminalError
+    refused = order.pay.start()
     system.settle()
-    world.is_broken = False
+    world.error = KeyError
     refused.resume()
-    handles = [order.worsen.start() for _ in range(2)]
+    handles = [order.pay.start() for _ in range(2)]
     assert stored(system)["rd"] == 1
     assert "keeps only" not in caplog.text
-    handles.append(order.worsen.start())
+    handles.append(order.pay.start())
     assert "rd" not in stored(system)
     assert [one.seq for one in failed(system)] == [one.seq for one in handles]
-    assert "keeps only the newest 3 calls that have failed in Order.worsen with KeyError" in caplog.text
+    assert "keeps only the newest 3 calls that have failed in Order.pay with KeyError" in caplog.text

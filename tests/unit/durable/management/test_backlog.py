@@ -2,14 +2,14 @@
 
 import asyncio
 from contextvars import ContextVar
-from dataclasses import dataclass
 
 import pytest
 
 from in_process_system import in_system
+from shops import working
 from trilogue.actors.protocol.limits import tuned
 from trilogue.client.commit_io.partition_io import PartitionAccess
-from trilogue.cluster import App, Context, RetryPolicy, retried
+from trilogue.cluster import App
 from trilogue.cluster.health import groups
 from trilogue.cluster.metrics.definitions import OF_GROUPS
 from trilogue.commits.commit import pack
@@ -17,31 +17,9 @@ from trilogue.durable.management import group_status, operator_commands
 from trilogue.durable.workers.rules import partition_progress
 
 pytestmark = pytest.mark.usefixtures("one_clock")
-app = App("g")
-DUE_S = 30
+app, Order = working.new_app()
+DUE_S = working.RETRY_S
 NOTHING = {"sessions": 0, "messages": 0, "oldest_s": 0, "oldest": "", "exact": True}
-
-
-@app.actor
-@dataclass
-class Order:
-    def tick(self) -> None:
-        pass
-
-    @retried(RetryPolicy(first_delay_s=DUE_S, jitter=0))
-    def fail(self) -> None:
-        raise OSError("no route")
-
-    async def nap(self, ctx: Context, seconds: float, parts: int = 0) -> None:
-        await ctx.sleep("nap", seconds)
-        await self.work(ctx, parts)
-
-    async def work(self, ctx: Context, parts: int) -> None:
-        for k in range(parts):
-            await ctx.once(f"part {k}", asyncio.sleep, 4)
-
-    async def approve(self, ctx: Context, timeout: float | None = None) -> None:
-        await ctx.receive("approval", timeout=timeout)
 
 
 @pytest.fixture
@@ -62,7 +40,7 @@ CAUSES = {
     "schedule": lambda one: one.tick.schedule(after=DUE_S)(),
     "repeating schedule": lambda one: one.tick.schedule(every=DUE_S)(),
     "sleep": lambda one: one.nap.start(DUE_S),
-    "timeout": lambda one: one.approve.start(DUE_S),
+    "timeout": lambda one: one.wait.start(DUE_S),
     "sleep of a scheduled call": lambda one: one.nap.schedule(after=0)(DUE_S),
     "retry of a scheduled call": lambda one: one.fail.schedule(after=0)(),
 }
@@ -95,7 +73,7 @@ async def test_each_kind_of_due_work_counts_from_its_due_time_until_a_worker_beg
 @in_system
 async def test_a_signal_and_a_stop_count_from_the_first_ones_arrival(system):
     async with system.working(app):
-        signalled, stopped, _ = [await order(system, key).approve.start() for key in "123"]
+        signalled, stopped, _ = [await order(system, key).wait.start() for key in "123"]
         await asyncio.sleep(20)
     await signalled.signal("first")
     await asyncio.sleep(5)
@@ -137,7 +115,10 @@ async def test_a_healthy_group_has_no_old_backlog_and_its_alarms_are_not_read(sy
         await asyncio.gather(*(order(system, f"tick {k}").tick.schedule(every=7)() for k in range(3)))
         await order(system, "cancelled").tick.schedule(after=5, name="n")()
         await order(system, "cancelled").tick.unschedule(name="n")
-        for key, start in {"asleep": lambda one: one.nap.start(25, 3), "busy": lambda one: one.work.start(7)}.items():
+        for key, start in {
+            "asleep": lambda one: one.nap.start(25, [4] * 3),
+            "busy": lambda one: one.work.start([4] * 7),
+        }.items():
             await order(system, key).tick.schedule(after=2)()
             await start(order(system, key))
         await order(system, "asleep").tick.send()
@@ -226,7 +207,7 @@ async def test_a_handlers_messages_count_with_their_ages_whatever_they_wait_for(
         elif wait == "sleep":
             await ctx.sleep("pause", 3_600)
         elif wait == "sleeping actor":
-            await ctx.actor(Order, event.session).approve()
+            await ctx.actor(Order, event.session).wait()
         else:
             for part in range(100 if wait == "steps" else 1):
                 await ctx.once(f"part {part}", asyncio.sleep, 4)
@@ -246,7 +227,7 @@ async def test_a_handlers_messages_count_with_their_ages_whatever_they_wait_for(
 @in_system
 async def test_a_long_call_is_behind_but_delayed_only_since_its_last_step(system):
     async with system.working(app):
-        await system.client.actor(Order, 1).work.start(100)
+        await system.client.actor(Order, 1).work.start([4] * 100)
         await asyncio.sleep(30)
         found = await group_status.status(system.client, "g")
     assert (found["behind"]["messages"], found["behind"]["oldest_s"]) == (1, pytest.approx(30, abs=1))

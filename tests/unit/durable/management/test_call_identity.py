@@ -6,29 +6,17 @@ from datetime import timedelta
 
 import pytest
 
+from shops import outages
+from shops.outages import broken, effects, scenarios, serve
 from trilogue import App, CallFailed, CallTimeout, Context, NoResult, RetryPolicy, TerminalError, retried, signal_queue
 from trilogue.durable.workers import failure_keeper
 from trilogue.testing import at_every_crash_point
 
 app = App("identity")
 depot = App("depot")
-broken: set[str] = set()
-effects: list[str] = []
-scenarios = []
 DAY_S = 86_400
 pytestmark = [pytest.mark.filterwarnings("ignore:.*cannot be continued"), pytest.mark.real_clock]
-
-
-@pytest.fixture(autouse=True)
-def _new_world():
-    broken.clear()
-    effects.clear()
-
-
-def serve(what: str) -> None:
-    if what in broken:
-        raise ConnectionError(what)
-    effects.append(what)
+new_world = outages.new_world
 
 
 @depot.actor

@@ -6,27 +6,19 @@ from dataclasses import dataclass
 
 import pytest
 
+from shops import outages
+from shops.outages import broken, effects, scenarios, serve
 from trilogue import App, Context, TerminalError
 
 pytestmark = pytest.mark.real_clock
 
 app = App("family")
-broken: set[str] = set()
-effects: list[str] = []
-scenarios = []
+new_world = outages.new_world
 
 
 @pytest.fixture(autouse=True)
-def _new_world(system):
-    broken.clear()
-    effects.clear()
+def _failures_are_allowed(system):
     system.allow_failures()
-
-
-def serve(what: str) -> None:
-    if what in broken:
-        raise ConnectionError(what)
-    effects.append(what)
 
 
 @app.actor

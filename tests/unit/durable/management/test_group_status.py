@@ -1,28 +1,19 @@
 """A group's status names its hung sessions, and can be bounded, with real workers on a virtual clock."""
 
 import asyncio
-from dataclasses import dataclass
 
 import pytest
 
 from in_process_system import PARTITIONS, in_system
+from shops import working
 from trilogue.actors.protocol.limits import tuned
 from trilogue.client import UsageError
-from trilogue.cluster import App, Context, RetryPolicy
+from trilogue.cluster import App, RetryPolicy
 from trilogue.durable.management import group_status, operator_commands
 
 
 def shop():
-    app, attempts = App("g"), []
-
-    @app.actor
-    @dataclass
-    class Order:
-        async def ship(self, ctx: Context) -> None:
-            await ctx.once("book", asyncio.sleep, 600)
-
-        async def delegate(self, ctx: Context) -> None:
-            await ctx.actor(Order, "other").ship()
+    (app, order), attempts = working.new_app(), []
 
     @app.on("flaky", retry=RetryPolicy(first_delay_s=30))
     async def flaky(event, ctx):
@@ -38,7 +29,7 @@ def shop():
         else:
             await asyncio.sleep(600)
 
-    return app, Order
+    return app, order
 
 
 async def hung(system):
@@ -51,10 +42,10 @@ async def test_calls_that_run_for_ten_seconds_are_hung_until_their_worker_is_gon
     app, order = shop()
     async with system.working(app) as worker:
         for _ in range(2):
-            await system.client.actor(order, "17").ship.start()
+            await system.client.actor(order, "17").work.start([600])
         await asyncio.sleep(5)
         assert await hung(system) == []
-        await system.client.actor(order, "16").ship.start()
+        await system.client.actor(order, "16").work.start([600])
         await asyncio.sleep(11)
         first, second = await hung(system)
         about = pytest.approx(16, abs=1)
@@ -73,7 +64,7 @@ async def test_a_timer_a_retry_and_the_caller_of_a_hung_actor_are_hung_too(syste
     async with system.working(app):
         await system.client.post("flaky", b"")
         await system.client.post("timed", b"")
-        await system.client.actor(order, "17").delegate.start()
+        await system.client.actor(order, "17").delegate.start([600])
         await asyncio.sleep(60)
         found = {one["session"]: (one["seq"], one["timer"]) for one in await hung(system)}
         assert found == {"flaky": (1, None), "timed": (None, "nap"), "Order/17": (1, None), "Order/other": (1, None)}

@@ -1,53 +1,19 @@
 """`App.resume` leaves out what nobody wants resumed, and takes parked calls and an operator's choices."""
 
-from dataclasses import dataclass, field
-
 import pytest
 
-from trilogue import App, Context, RetryPolicy, TerminalError, retried
+from shops import paying
+from shops.paying import Order, app, world
+from trilogue import TerminalError
 from trilogue.client import UsageError
 
 pytestmark = pytest.mark.real_clock
-
-app = App("listings")
-
-
-@dataclass
-class World:
-    error: Exception | None = None
-    effects: list = field(default_factory=list)
-
-
-world = World()
+new_world = paying.new_world
 
 
 @pytest.fixture(autouse=True)
-def _new_world(system):
+def _failures_are_allowed(system):
     system.allow_failures()
-    vars(world).update(vars(World(KeyError("bug"))))
-
-
-@app.actor
-@dataclass
-class Order:
-    @retried(RetryPolicy(attempts=1))
-    async def pay(self, ctx: Context) -> None:
-        await ctx.once("charge", world.effects.append, ("charge", ctx.key))
-        if world.error:
-            raise world.error
-
-    @retried(RetryPolicy(attempts=1))
-    async def bill(self, ctx: Context) -> None:
-        await self.pay(ctx)
-
-    async def place(self, ctx: Context) -> str:
-        try:
-            await self.pay(ctx)
-        except KeyError:
-            await ctx.once("refund", world.effects.append, ("refund", ctx.key))
-            raise
-        await ctx.once("ship", world.effects.append, ("ship", ctx.key))
-        return "shipped"
 
 
 def listed(system, status, **selection):
@@ -75,8 +41,8 @@ def fail(system, id, error, method="pay"):
 )
 def test_a_refusal_is_resumed_only_if_it_is_selected(system, caplog, selection, options, expected):
     system.start(app)
-    fail(system, "a", KeyError("bug"))
-    fail(system, "b", TerminalError("no money"))
+    fail(system, "a", KeyError)
+    fail(system, "b", TerminalError)
     calls = listed(system, "failed", **selection)
     assert [(one.is_refusal, one.is_closed) for one in calls] == [(one.id == "b", False) for one in calls]
     assert app.resume(system.client, calls, **options) == expected
@@ -86,18 +52,18 @@ def test_a_refusal_is_resumed_only_if_it_is_selected(system, caplog, selection, 
 
 def test_a_resumed_call_that_refuses_is_a_refusal_and_its_handle_selects_it(system):
     system.start(app)
-    handle = fail(system, "a", KeyError("bug"))
-    world.error = TerminalError("no money")
+    handle = fail(system, "a", KeyError)
+    world.error = TerminalError
     handle = handle.resume()
     [call] = listed(system, "failed")
     assert (call.is_refusal, app.resume(system.client, [call])) == (True, [None])
     world.error = None
-    assert handle.resume().result() is None
+    assert handle.resume().result().key == "shop/Order/a/1"
 
 
 def test_a_call_that_was_closed_since_the_listing_is_left_out(system, caplog):
     system.start(app)
-    cancelled, _ = (fail(system, id, KeyError("bug")) for id in "ab")
+    cancelled, _ = (fail(system, id, KeyError) for id in "ab")
     calls = listed(system, "failed")
     cancelled.cancel()
     assert app.resume(system.client, calls) == [None, 2]
@@ -113,7 +79,7 @@ OUTCOMES = [("anyway", ["charge 0", "refund 0", "ship 0"]), ("afresh", ["charge 
 @pytest.mark.parametrize(("choice", "expected"), OUTCOMES)
 def test_a_parked_call_takes_a_choice_once_and_keeps_its_seq(system, choice, expected):
     system.start(app)
-    first = fail(system, "a", KeyError("bug"), "place")
+    first = fail(system, "a", KeyError, "ship")
     second = first.resume()
     [parked] = listed(system, "parked")
     assert parked.needs_choice
@@ -128,7 +94,7 @@ def test_a_parked_call_takes_a_choice_once_and_keeps_its_seq(system, choice, exp
 @pytest.mark.parametrize(("choice", "expected"), OUTCOMES)
 def test_a_failed_call_takes_a_choice(system, choice, expected, by_handle):
     system.start(app)
-    handle = fail(system, "a", KeyError("bug"), "place")
+    handle = fail(system, "a", KeyError, "ship")
     if by_handle:
         handle.resume(**{choice: True})
     else:
@@ -142,7 +108,7 @@ def test_a_listing_does_not_hit_a_later_call_that_has_parked_the_actor(system, i
     bill = system.client.actor(Order, "a").bill
 
     def park():
-        world.error = KeyError("bug")
+        world.error = KeyError
         if is_scheduled:
             bill.schedule(after=60)()
             system.advance(seconds=61)
@@ -164,7 +130,7 @@ def test_a_listing_does_not_hit_a_later_call_that_has_parked_the_actor(system, i
 
 def test_both_choices_at_once_are_refused(system):
     system.start(app)
-    handle = fail(system, "a", KeyError("bug"))
+    handle = fail(system, "a", KeyError)
     with pytest.raises(UsageError, match="choose one"):
         handle.resume(anyway=True, afresh=True)
     with pytest.raises(UsageError, match="choose one"):

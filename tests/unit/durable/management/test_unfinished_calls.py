@@ -7,40 +7,21 @@ from dataclasses import dataclass
 import pytest
 
 from in_process_system import in_system
+from shops import working
 from trilogue.client import UsageError
 from trilogue.client.client import parts_of
 from trilogue.client.commit_io.partition_io import PartitionAccess, all_partitions
-from trilogue.cluster import App, Context, TerminalError
+from trilogue.cluster import Context
 from trilogue.commits.commit import Claim, HandlerCommit, pack, unpack
 from trilogue.commits.long_calls import stop_of
 from trilogue.durable.management import group_status, operator_commands
 from trilogue.durable.management.timeline.building import timeline_of
 from trilogue.durable.management.timeline.reading import read_past
 
-app = App("g")
+app, Order = working.new_app()
 APPROVAL = "signal:approval"
 REVIEWED_S = 30
 KEYS = [f"{k:02}" for k in range(12)]
-
-
-@app.actor
-@dataclass
-class Order:
-    async def approve(self, ctx: Context, others: int = 0) -> None:
-        await asyncio.gather(*(ctx.receive(f"a{k}") for k in range(others)), ctx.receive("approval"))
-
-    async def approve_while_working(self, ctx: Context) -> None:
-        await asyncio.gather(ctx.receive("approval"), ctx.once("slow", asyncio.sleep, 1_000))
-
-    async def nap(self, ctx: Context, seconds: float) -> None:
-        await ctx.sleep("nap", seconds)
-
-    async def work(self, ctx: Context, durations_s: list[float]) -> None:
-        for k, seconds in enumerate(durations_s):
-            await ctx.once(f"part {k}", asyncio.sleep, seconds)
-
-    def fail(self, is_final: bool) -> None:
-        raise TerminalError("no") if is_final else OSError("no route")
 
 
 @app.actor

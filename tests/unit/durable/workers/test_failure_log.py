@@ -3,24 +3,16 @@
 import asyncio
 import contextlib
 import logging
-from dataclasses import dataclass
 
 import pytest
 
-from trilogue import App
+from shops import plain
 from trilogue.actors.runtime.event_log import HANDLER_LOGS
 from trilogue.durable.workers import failure_reports
 
 pytestmark = pytest.mark.real_clock
 
-app = App("logged")
-
-
-@app.actor
-@dataclass
-class Order:
-    def ship(self) -> None:
-        raise KeyError("trackng")
+app, Order, _ = plain.new_app()
 
 
 @pytest.mark.part("programs")
@@ -28,12 +20,12 @@ def test_further_failures_get_one_short_line_each(system, caplog):
     system.start(app)
     for number in range(22):
         with contextlib.suppress(KeyError):
-            system.client.actor(Order, number).ship()
+            system.client.actor(Order, number).fail()
     lines = [line for line in caplog.messages if "has failed at" in line]
     assert all("Traceback" in line and "trilogue calls --status failed" in line for line in lines[:20])
     assert lines[20:] == [
-        "@logged/Order/20 has failed at message 1 with KeyError",
-        "@logged/Order/21 has failed at message 1 with KeyError",
+        "@shop/Order/20 has failed at message 1 with KeyError",
+        "@shop/Order/21 has failed at message 1 with KeyError",
     ]
 
 

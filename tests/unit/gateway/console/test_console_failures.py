@@ -4,7 +4,6 @@ import asyncio
 import contextlib
 import math
 from collections.abc import AsyncIterator
-from dataclasses import dataclass
 from typing import Any
 from urllib.parse import urlencode
 
@@ -13,11 +12,12 @@ import pytest
 from asgi import AsgiRequest
 from in_process_system import TOKEN, System, in_system
 from local_system.gateway import KEY_FILE, token_of
+from shops import paying
+from shops.paying import Order, app, world
 from trilogue.cli.commands.sessions import _text_of
 from trilogue.cli.commands.timeline_text import timeline_lines
 from trilogue.client import Client, Forbidden, Prefix, Rights, new_token
 from trilogue.client.client import parts_of
-from trilogue.cluster import App, Context, RetryPolicy, TerminalError, exposed, retried
 from trilogue.cluster.gateway import Gateway
 from trilogue.commits.calls.call_messages import SEND, pack_call
 from trilogue.commits.calls.continuations import CONTINUED, Continuation
@@ -25,51 +25,9 @@ from trilogue.durable.management.operator_commands import order as give_order
 from trilogue.durable.management.timeline.building import timeline_of
 from trilogue.durable.management.timeline.reading import read_past
 
-app = App("shop")
 OPERATOR = {"watch": True, "read": ["*", "$trilogue/commits/*"], "trim": ["*"]}
 PAY = {"class": "Order", "method": "pay", "error_type": "KeyError"}
-bugs: set[str] = set()
-effects: list[str] = []
-
-
-@app.actor
-@dataclass
-class Order:
-    count: int = 0
-
-    def add(self) -> None:
-        self.count += 1
-
-    @exposed
-    @retried(RetryPolicy(attempts=1))
-    async def pay(self, ctx: Context, text: str = "", size: int = 1) -> str:
-        await ctx.once("charge", lambda: effects.append(ctx.key) or "r" * size)
-        if bugs:
-            raise KeyError("trackng")
-        return ctx.sender
-
-    @retried(RetryPolicy(attempts=2, dead_letter="letters"))
-    async def lose(self, ctx: Context, text: str = "") -> None:
-        await self.pay(ctx)
-
-    @retried(RetryPolicy(attempts=1))
-    async def park(self, ctx: Context) -> None:
-        await self.pay(ctx)
-
-    async def delegate(self, ctx: Context) -> str:
-        return await ctx.actor(Order, "child").pay()
-
-    @exposed
-    @retried(RetryPolicy(attempts=1))
-    async def wait(self, ctx: Context) -> None:
-        await self.pay(ctx)
-        await ctx.receive("never")
-
-    def refuse(self) -> None:
-        raise TerminalError("no money")
-
-    def credit(self) -> None:
-        effects.append("credit")
+new_world = paying.new_world
 
 
 class Console:
@@ -91,8 +49,6 @@ class Console:
 
 @contextlib.asynccontextmanager
 async def serving(system: System) -> AsyncIterator[Console]:
-    bugs.add("typo")
-    effects.clear()
     gateway = Gateway(client=system.new_client, keys=[KEY_FILE])
     await gateway.open()
     try:
@@ -132,7 +88,7 @@ async def test_each_failure_is_shown_once_with_its_steps_after_its_commits_and_i
         await order.lose.send("sent")
         await order.lose.schedule(after=5)("due")
         await asyncio.sleep(60)
-        await order.park.send()
+        await order.bill.send()
         await asyncio.sleep(5)
         await give_order(system.client, "shop", "Order/17", "skip")
         await trim_commits(system)
@@ -142,11 +98,11 @@ async def test_each_failure_is_shown_once_with_its_steps_after_its_commits_and_i
             (0, "lose", {"json": "due"}),
             (1, "pay", {"json": "asked"}),
             (2, "lose", {"json": "sent"}),
-            (4, "park", None),
+            (4, "bill", None),
         ]
         for one in failed:
             assert (one["error"]["type"], [step["name"] for step in one["steps"]]) == ("KeyError", ["charge"])
-            assert 'raise KeyError("trackng")' in one["error"]["traceback"]
+            assert 'raise world.error("trackng")' in one["error"]["traceback"]
 
 
 @pytest.mark.part("web")
@@ -155,7 +111,7 @@ async def test_a_failure_leads_to_its_continuation_which_shows_what_it_has_inher
     async with serving(system) as console:
         handle = await system.client.actor(Order, "17").pay.start("asked")
         await asyncio.sleep(1)
-        bugs.clear()
+        world.error = None
         await handle.resume()
         assert "step charge (inherited) succeeded" in "\n".join(timeline_lines(await timeline(system), []))
         await trim_commits(system)
@@ -177,7 +133,7 @@ async def test_a_parent_shows_the_child_that_it_continues_and_a_second_continuat
         parent = await system.client.actor(Order, "17").delegate.start()
         await asyncio.sleep(1)
         assert [one["status"] for one in (await timeline(system))["entries"][0]["steps"]] == ["failed"]
-        bugs.clear()
+        world.error = None
         await app.resume(system.client, await app.calls(system.client, status="failed", method="pay"))
         await (await parent.resume()).result()
         steps = (await timeline(system))["entries"][0]["steps"]
@@ -199,7 +155,7 @@ async def test_a_page_reads_a_bounded_part_of_the_failures_and_says_what_it_lack
     async with serving(system):
         for _ in range(30):
             await order.pay.start()
-        await order.pay.start(size=20_000)
+        await order.pay.start(step_bytes=20_000)
         newest, oldest = await timeline(system, limit=3), await timeline(system, before=4)
         [alone] = (await timeline(system, limit=1))["entries"]
         assert (newest["failures_more"], oldest["failures_more"]) == (False, True)
@@ -247,12 +203,12 @@ async def test_errors_precede_refusals_and_only_what_was_counted_is_resumed_once
         counted = await console.selection() + await console.selection(**{**PAY, "method": "lose"})
         await system.client.actor(Order, "late").pay.start()
         await asyncio.sleep(1)
-        bugs.clear()
+        world.error = None
         for _ in range(2):
             assert [one["seq"] for one in (await console.resume(counted)).json["results"]] == [3, 4, 2, 2]
             await asyncio.sleep(1)
         assert [one["id"] for one in (await console.get("failure", **PAY)).json["calls"]] == ["late"]
-        assert len(effects) == len({*effects}) == 5
+        assert len(world.effects) == len({*world.effects}) == 5
         assert "keeps no such" in (await console.resume([{**counted[0], "seq": 3}])).json["results"][0]["problem"]
 
 
@@ -261,7 +217,7 @@ async def test_a_closed_call_is_counted_apart_and_resumed_only_alone(system):
     async with serving(system) as console:
         cancelled, _ = [await system.client.actor(Order, actor_id).pay.start() for actor_id in "ab"]
         await asyncio.sleep(1)
-        bugs.clear()
+        world.error = None
         counted = await console.selection()
         await cancelled.cancel()
         [kind], selection = (await console.get("failures")).json["kinds"], (await console.get("selection", **PAY)).json
@@ -312,7 +268,7 @@ async def test_a_restricted_caller_can_neither_resume_nor_forge_a_continuation(s
     async with serving(system) as console, Client("ann", address=",".join(system.known.addresses), token=token) as ann:
         await system.client.actor(Order, "17").pay.start()
         await asyncio.sleep(1)
-        bugs.clear()
+        world.error = None
         [call] = await console.selection()
         with pytest.raises(Forbidden):
             await (await ann.actor(Order, "17").pay.handle(1)).resume()
@@ -325,7 +281,7 @@ async def test_a_restricted_caller_can_neither_resume_nor_forge_a_continuation(s
         entries = (await timeline(system))["entries"]
         assert len(entries) >= 3
         assert {(one["status"], one["continues"]) for one in entries} == {("failed", None)}
-        assert (effects, await console.selection()) == (["shop/Order/17/1"], [call])
+        assert (world.effects, await console.selection()) == ([("charge", "shop/Order/17/1")], [call])
 
 
 @pytest.mark.part("web")
@@ -336,15 +292,16 @@ async def test_a_resumed_call_of_a_restricted_caller_stays_restricted(system):
         await ann.send("Order/17", pack_call(SEND, "credit", {}))
         await ann.actor(Order, "17").pay.start()
         await asyncio.sleep(1)
-        bugs.clear()
+        world.error = None
         for _ in range(2):  # The second round continues a continuation.
             for kind in (await console.get("failures")).json["kinds"]:
                 assert (await console.resume(await console.selection(**{key: kind[key] for key in PAY}))).status == 200
             await asyncio.sleep(1)
         entries = (await timeline(system))["entries"]
         assert [one["status"] for one in entries if one["method"] == "credit"] == 3 * ["failed"]
-        assert [one["result"] for one in entries if one["method"] == "pay"] == [{"json": "ann"}, None]
-        assert "credit" not in effects
+        receipt = {"text": "", "key": "shop/Order/17/2", "sender": "ann", "count": 1}
+        assert [one["result"] for one in entries if one["method"] == "pay"] == [{"json": receipt}, None]
+        assert "credit" not in dict(world.effects)
 
 
 @pytest.mark.part("web")
@@ -353,7 +310,7 @@ async def test_a_resumed_call_belongs_to_its_first_caller_and_not_to_a_member_na
     async with serving(system) as console:
         await console.post("/v1/actor/Order/17/wait", {}, prefer="respond-async")
         await asyncio.sleep(1)
-        bugs.clear()
+        world.error = None
         await console.resume(await console.selection(**{**PAY, "method": "wait"}))
         await asyncio.sleep(1)
         for name, is_owner in (("operator", False), ("ann", True)):

@@ -36,6 +36,8 @@ class CannotContinue(UsageError):
 
 
 class CannotCompensate(CannotContinue):
+    """A stopped call cannot finish its compensation."""
+
     asks_choice = True
 
     def __str__(self) -> str:

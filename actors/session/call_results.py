@@ -151,11 +151,11 @@ class CallResults:
             self._send_stalls()
 
     def answered(self, effect: AnsweredEffect) -> None:
-        """Like `acked`, for the rows of a submission."""
+        """Like `acked`, for the rows of a submission. A repeat, or a row of a late response, may have its result already."""
         sessions = [effect.sessions] * len(effect.seqs) if isinstance(effect.sessions, str) else effect.sessions
-        repeats = {note.row for note in effect.notes}
+        late = range(len(sessions)) if effect.is_late else {note.row for note in effect.notes}
         rows = enumerate(zip(sessions, effect.seqs, strict=True))
-        self.acked(effect.source, [(session, "", 0, 1, seq, row in repeats) for row, (session, seq) in rows if "/" in session])
+        self.acked(effect.source, [(session, "", 0, 1, seq, row in late) for row, (session, seq) in rows if "/" in session])
 
     def written(self, write: PendingWrite, acks: Sequence[Sequence[Any]]) -> None:
         """Like `acked`, for the awaited calls in a WRITE. Its one-way calls have no result for which its writer waits."""

@@ -24,6 +24,7 @@ from local_system.system import LocalSystem
 from trilogue.actors.journal.media.files import FilesMedium
 from trilogue.actors.journal.media.redis_server import RedisConnection
 from trilogue.actors.protocol.errors import DirectoryInUse, DirectoryUnusable, LaunchError, ServerUnusable
+from trilogue.actors.release import RELEASE
 from trilogue.client import HistoryTrimmed, SyncClient
 from trilogue.cluster.on_ray.migration import migrate_data
 from trilogue.cluster.verify.stopped_system import verify_down
@@ -182,7 +183,7 @@ def test_a_migration_copies_every_store_without_changing_its_incarnation(old, ca
     assert old.incarnations() == before
     assert old.verified_counts()["sessions"] == len(old.sent)
     assert set(re.findall(r"(store-\d): copying", capsys.readouterr().err)) == before.keys()
-    assert json.loads((old.data / "cluster.json").read_bytes())["written_by"] >= "0.2.0"
+    assert json.loads((old.data / "cluster.json").read_bytes())["written_by"] == RELEASE
     assert not migrate_data(old.data)
 
 

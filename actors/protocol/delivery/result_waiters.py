@@ -5,8 +5,8 @@ Pure. A *source* is a client's connection.
 - **Stored first.** A result is delivered only once the actor's commit is stored, so a caller never sees an effect that can be
   lost.
 - **Listening.** A source can ask for the results of all its calls to certain actor classes (`listen`). The wait for each result
-  starts when the call is acked. No worker has seen the call at that point, so the commit with the result cannot be missed. The
-  same holds for the awaited calls that a worker writes.
+  starts when the call is acked. No worker has seen the call at that point, unless the ack is late (``streams``), so the commit
+  with the result cannot be missed. The same holds for the awaited calls that a worker writes.
 - **Late waiters.** A waiter is *late* if it starts to wait after the call was stored, so the call may already be handled. For a
   late waiter, a *lookup* also searches the log for the result.
 - **Missing results.** If a commit has handled a call but has no result for it, the wait ends with None. For a late waiter, the

@@ -93,6 +93,7 @@ class AnsweredEffect(NamedTuple):
     sessions: str | list[str]
     seqs: list[int]
     notes: list[wire.RowNote]
+    is_late: bool  # Whether an earlier commit has made some of its new rows readable, so that a worker may have handled them.
 
 
 class PostponedEffect(NamedTuple):

@@ -15,7 +15,7 @@ The rules are:
   moved. The client then sends its rows again in a new stream. So that no later row overtakes them, this one takes no more.
 - *Every row leaves a record,* unless its names are invalid or forbidden. A row that is refused or given up becomes a SKIP, so
   that no late copy of it is stored. One that repeats an idempotency key becomes an ALIAS (``idempotency_keys``).
-- *One response.* A submission is answered when all its records are committed.
+- *One response.* A submission is answered when all its records are committed. That is *late* if an earlier commit had some.
 
 A SUBMIT without a secret belongs to no stream (``former_numbers``).
 
@@ -99,6 +99,7 @@ class Streams:
         self._is_asking = False
         self._unanswered: set[tuple[sequencer_events.Source, int]] = set()
         self._due: deque[tuple[int, Submission]] = deque()  # Each waits for the commit of a position.
+        self._readable_position = 0  # The committed position, but during a commit the one before it.
 
     def submit(self, source: sequencer_events.Source, message: wire.Submit, refusals: Refusals) -> list[Effect]:
         """Take a SUBMIT that `check_submit` has accepted."""
@@ -156,6 +157,7 @@ class Streams:
         effects: list[Effect] = []
         while self._due and self._due[0][0] <= self._queue.committed_position:
             effects += self._continue(self._due.popleft()[1])
+        self._readable_position = self._queue.committed_position
         return effects
 
     def _when_committed(self, position: int, one: Submission) -> list[Effect]:
@@ -170,7 +172,7 @@ class Streams:
             one.recalling += len(before)
             return [*map(sequencer_events.RecallEffect, [*_retries_of(one), *before])]
         self._unanswered.discard((one.asker, one.id))
-        return [one.answer()]
+        return [one.answer(self._readable_position)]
 
     def postpone(self, stream: StreamState, text: str = conditional_writes.UNKNOWN_STATE_TEXT) -> list[Effect]:
         """Refuse all of the stream's waiting submissions for now, because no store has responded."""
@@ -293,6 +295,7 @@ class Streams:
             if ready := len(survey.states):
                 if ready < len(part.bodies):
                     size_bytes = (part := part.part(0, ready)).size_bytes
+                one.first_position = one.first_position or self._queue.last_position + 1
                 self._record(one, part, size_bytes, survey)
                 one.decided += ready
                 stream.last_n = part.ns + ready - 1 if isinstance(part.ns, int) else part.ns[-1]

@@ -99,6 +99,7 @@ class Submission:
         "asker",
         "batch",
         "decided",
+        "first_position",
         "found",
         "id",
         "notes",
@@ -120,6 +121,7 @@ class Submission:
         self.sessions = batch.sessions
         self.batch: Batch | None = batch
         self.decided = -1  # How many of the first rows are retries or have their records. -1 before the submission's turn.
+        self.first_position = 0  # That of its first record, once it has one.
         self.recalling = 0  # How many retries wait for their originals.
         self.skipped: list[int] = []  # The retries whose numbers were skipped, until their reasons are found again.
         self.found: set[tuple[str, str, int]] = set()  # The sessions, sender ids and numbers for ``former_numbers``.
@@ -151,12 +153,13 @@ class Submission:
         self.unwanted = {moved[row]: why for row, why in self.unwanted.items()}
         self._places = order if self._places is None else [self._places[row] for row in order]
 
-    def answer(self) -> AnsweredEffect:
-        """Return the response, once each row has its outcome."""
+    def answer(self, readable_position: int) -> AnsweredEffect:
+        """Return the response, once each row has its outcome. Readers already have the records up to this position."""
         seqs, notes = self.seqs, self.notes
         if (places := self._places) is not None:
             seqs = [0] * (len(places) + len(self._unrecorded))
             for place, seq in zip(places, self.seqs, strict=True):
                 seqs[place] = seq
             notes = [*self._unrecorded, *(note._replace(row=places[note.row]) for note in notes)]
-        return AnsweredEffect(self.asker, self.id, self.sessions, seqs, notes and sorted(notes))
+        is_late = 0 < self.first_position <= readable_position
+        return AnsweredEffect(self.asker, self.id, self.sessions, seqs, notes and sorted(notes), is_late)

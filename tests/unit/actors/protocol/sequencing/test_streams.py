@@ -76,6 +76,16 @@ def test_other_streams_continue_while_one_waits_for_a_cold_session():
     assert log.settle().bodies() == [b"a"]
 
 
+@pytest.mark.parametrize("is_committed_first", [False, True])
+def test_a_response_is_late_if_some_rows_became_readable_while_others_waited_for_a_lookup(is_committed_first):
+    log = StreamedLog(knows_names=False)
+    log.submit(1, row(session="hot"))
+    log.post(2, row(session="hot"), row(session="cold"), after=1)
+    if is_committed_first:
+        log.commit()
+    assert [one.is_late for one in log.settle().heard] == [False, is_committed_first]
+
+
 def test_the_cold_sessions_of_a_batch_are_looked_up_together():
     log = StreamedLog(knows_names=False)
     log.submit(1, *(row(session=f"s{k % 50}") for k in range(100)))

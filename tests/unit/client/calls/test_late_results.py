@@ -6,8 +6,10 @@ from dataclasses import dataclass
 
 import pytest
 
-from in_process_system import in_system
-from trilogue import App
+from in_process_system import PARTITIONS, in_system
+from trilogue import App, wire
+from trilogue.actors.protocol.ids import partition_of
+from trilogue.actors.protocol.sequencing.uncached_filters import UncachedNames
 from trilogue.actors.replication.replicated_log import ReplicatedLog
 from trilogue.client import NoResult
 from trilogue.client.calls.methods import CallHandle
@@ -24,6 +26,44 @@ class Echo:
 
 def results_of(client, calls):
     return asyncio.gather(*(CallHandle(client.actor(Echo, id).say, seq).result() for id, seq in calls), return_exceptions=True)
+
+
+@pytest.fixture
+def may_answer(monkeypatch):
+    """A session "waits…" needs a lookup, which gets no response until this event is set."""
+    event, ask = asyncio.Event(), ReplicatedLog.ask
+
+    async def held(log, read, *rest):
+        if isinstance(read, wire.States) and "waits" in repr(read):
+            await event.wait()
+        return await ask(log, read, *rest)
+
+    monkeypatch.setattr(ReplicatedLog, "ask", held)
+    monkeypatch.setattr(UncachedNames, "excludes", lambda _, session: not session.startswith("waits"))
+    return event
+
+
+@in_system
+async def test_a_call_gets_a_result_that_was_committed_while_the_rest_of_its_batch_waited_for_a_store(system, may_answer):
+    client = system.client
+
+    async def post(prefix):
+        names = (f"{prefix}-{k}" for k in range(99))
+        await client.post(
+            next(one for one in names if partition_of(one, PARTITIONS) == partition_of("Echo/e", PARTITIONS)), b""
+        )
+
+    async def call():
+        return await client.actor(Echo, "e").say.options(timeout_s=5)("second")
+
+    async with system.working(app), system.new_client() as other:
+        await client.actor(Echo, "e").say("first")
+        _, said, _ = batch = [*map(asyncio.create_task, (post("Ahead"), call(), post("waits")))]
+        while len(await other.history("Echo/e")) < 2:
+            await asyncio.sleep(0)
+        assert (await results_of(other, [("e", 2)]), said.done()) == (["second"], False)
+        may_answer.set()
+        assert await asyncio.gather(*batch) == [None, "second", None]
 
 
 @pytest.mark.part("programs")

@@ -59,8 +59,8 @@ async def test_a_call_gets_a_result_that_was_committed_while_the_rest_of_its_bat
     async with system.working(app), system.new_client() as other:
         await client.actor(Echo, "e").say("first")
         _, said, _ = batch = [*map(asyncio.create_task, (post("Ahead"), call(), post("waits")))]
-        while len(await other.history("Echo/e")) < 2:
-            await asyncio.sleep(0)
+        async with other.subscribe("Echo/e", after=1) as stored:
+            await anext(stored)
         assert (await results_of(other, [("e", 2)]), said.done()) == (["second"], False)
         may_answer.set()
         assert await asyncio.gather(*batch) == [None, "second", None]
